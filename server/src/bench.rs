@@ -2,52 +2,25 @@
 
 use std::path::Path;
 
-use multiraft_server_bench::internal::{self, Error};
-pub use multiraft_server_bench::{
-    AppendReport, BenchError, CompactReport, Figure, Latency, LoadFields, MAX_PAYLOAD_BYTES,
-    RawAppend, RawRecovery, ReadReport, RecoverReport, Stop,
-};
+use multiraft_server_bench::{Command, Error};
 use multiraft_server_service::config::CLUSTER_ID;
 use multiraft_transport::Authentication;
 
 use crate::certs;
-use crate::cli::{BenchArgs, BenchCommand, ConnectionArgs, Failure, print_note};
+use crate::cli::{ConnectionArgs, Failure, print_note};
 
 /// Runs a benchmark until it finishes, or until the process receives SIGINT or SIGTERM.
-pub async fn run(args: BenchArgs) -> Result<(), Failure> {
-    let issue_certificates =
-        |dir: &Path, node| peer_certificates(dir, node).map_err(|error| error.to_string());
-    internal::run_local(args, issue_certificates)
-        .await
-        .map_err(to_failure)
-}
-
-/// The subcommands of `multiraft bench`.
-#[derive(Debug, clap::Subcommand)]
-pub(crate) enum BenchSubcommand {
-    // Further benchmarks, such as `fsync` and `kv`. Some of them connect to an endpoint.
-    #[command(flatten)]
-    Workload(internal::Command<ConnectionArgs>),
-    // The benchmarks of the log and of groups, which run entirely in this process.
-    #[command(flatten)]
-    Offline(BenchCommand),
-}
-
-impl BenchSubcommand {
-    pub(crate) async fn run(self) -> Result<(), Failure> {
-        if cfg!(debug_assertions) {
-            print_note(
-                "warning: this build is not optimised, so its figures mislead: use `cargo run --release`",
-            );
-        }
-        match self {
-            Self::Offline(command) => run(BenchArgs { command }).await,
-            Self::Workload(command) => {
-                let running = command.run(|connection| (connection.options(), connection.json));
-                running.await.map_err(to_failure)
-            }
-        }
+pub(crate) async fn run(command: Command<ConnectionArgs>) -> Result<(), Failure> {
+    if cfg!(debug_assertions) {
+        print_note(
+            "warning: this build is not optimised, so its figures mislead: use `cargo run --release`",
+        );
     }
+    let running = command.run(
+        |connection| (connection.options(), connection.json),
+        |dir, node| peer_certificates(dir, node).map_err(|error| error.to_string()),
+    );
+    running.await.map_err(to_failure)
 }
 
 fn to_failure(error: Error) -> Failure {

@@ -33,10 +33,9 @@ use rcgen::{
 use x509_parser::prelude::{GeneralName, Pem};
 
 use crate::cli::{
-    CertsSubcommand, ClientCertArgs, Failure, InitCertsArgs, NodeOrSeatArgs, print_line,
+    CertsSubcommand, ClientCertArgs, Failure, InitCertsArgs, NodeCertArgs, print_line,
     print_message,
 };
-pub use crate::compat::certs_command::run;
 
 /// The file stem of the CA that signs client certificates and the nodes' server certificates.
 const CLIENT_CA: &str = "ca";
@@ -134,7 +133,7 @@ impl Holder {
 }
 
 /// Runs `certs node`, for a node id or for a range of seats.
-fn node(args: &NodeOrSeatArgs) -> Result<(), Failure> {
+fn node(args: &NodeCertArgs) -> Result<(), Failure> {
     let (dir, seat) = (&args.dir, args.seat);
     let holder = seat.map(Holder::Seats).or(args.node.map(Holder::Node));
     let holder = holder.expect("clap requires a seat or a node");

@@ -9,11 +9,10 @@
 //! - Text from a node is escaped before it is printed.
 
 mod advice;
-mod aliases;
 mod backup;
 mod certs_args;
 mod client_args;
-pub(crate) mod cluster;
+mod cluster;
 mod config;
 mod consent;
 mod dev_args;
@@ -21,13 +20,13 @@ mod documentation;
 mod etcdctl;
 mod export_file;
 mod failure;
-pub(crate) mod group;
+mod group;
 mod kv;
 mod log_args;
 mod logging;
-pub(crate) mod node;
+mod node;
 mod output;
-pub(crate) mod parsers;
+mod parsers;
 mod progress;
 mod record_text;
 mod status_commands;
@@ -37,49 +36,26 @@ pub(crate) mod table;
 pub(crate) mod tree;
 pub(crate) mod wrap;
 
-pub(crate) use certs_args::{CertsSubcommand, NodeOrSeatArgs};
-pub use certs_args::{ClientCertArgs, InitCertsArgs, RevokeArgs};
-pub use client_args::{ConnectionArgs, NodeArgs};
-pub use cluster::top::TopArgs;
-pub use dev_args::{DevArgs, RAFT_PORT_OFFSET};
-pub use failure::Failure;
-pub use group::group_args::{
-    CreateArgs, DeleteArgs, GroupListArgs, GroupStatusArgs, JoinArgs, LeaveArgs, RenameArgs,
+pub(crate) use certs_args::{
+    CertsSubcommand, ClientCertArgs, InitCertsArgs, NodeCertArgs, RevokeArgs,
 };
-pub use group::operator_args::{
-    AddArgs, ExportArgs, ImportArgs, MemberArgs, RecoverArgs, ReplicaArgs, RoleName, TransferArgs,
+pub(crate) use client_args::{ConnectionArgs, NodeArgs};
+use cluster::top::TopArgs;
+pub(crate) use dev_args::{DevArgs, RAFT_PORT_OFFSET};
+pub(crate) use failure::Failure;
+use group::group_args::{GroupStatusArgs, JoinArgs, LeaveArgs};
+use group::operator_args::{
+    AddArgs, ExportArgs, ImportArgs, MemberArgs, RecoverArgs, ReplicaArgs, TransferArgs,
 };
-pub use group::source_args::SourceArgs;
-pub use kv::KvCommand;
-pub use kv::kv_args::{DelArgs, GetArgs, KeyArgs, KeyCompactArgs, KeyWatchArgs, PutArgs, TxnArgs};
-pub use log_args::{LogArgs, LogCommand, LogDirArgs, LogDumpArgs, Quarantine, RepairArgs};
-pub use logging::{Logging, start_logging};
-pub use multiraft_server_bench::args::{
-    AppendBenchArgs, BenchArgs, BenchCommand, BenchLogArgs, BenchPlaceArgs, CompactBenchArgs,
-    GroupsBenchArgs, GroupsCommand, GroupsWorkload, LoadArgs, LoadBenchArgs, LogWorkload,
-    ReadBenchArgs, RecoverBenchArgs, Variant, WritesArg,
-};
-pub use multiraft_server_client::ANSWER_BYTES;
-pub use multiraft_server_client::event::{EventText, Tone, describe};
-pub use multiraft_server_client::text::escape;
-pub use multiraft_server_service::config::args::{
-    LogFormat, LoggingArgs, SegmentArgs, ServeArgs, SnapshotArgs,
-};
-pub use multiraft_server_service::config::tls_args::{PeerArgs, TlsArgs};
-pub use node::event_line::{coloured_line, plain_line};
-pub use node::node_args::{DrainArgs, NodeStatusArgs};
-pub use output::{json_line, print_line, printable};
-pub(crate) use output::{print_message, print_note};
-pub(crate) use progress::WaitArgs;
-pub use status_table::{node_table, summary_table};
-pub use tree::ConfigCommand;
-
-pub use crate::compat::certs_command::{CertsArgs, CertsCommand, NodeCertArgs};
-pub use crate::compat::command_line::{
-    Cli, ClientCommand, ClusterCommand, Command, DecommissionArgs, GroupCommand, NodeCommand,
-    WatchArgs, run_client,
-};
-pub use crate::compat::new_member::NewMember;
+use group::source_args::SourceArgs;
+use kv::KvCommand;
+use kv::kv_args::{DelArgs, GetArgs, KeyArgs, KeyCompactArgs, KeyWatchArgs, PutArgs, TxnArgs};
+pub(crate) use log_args::{LogArgs, LogCommand, LogDirArgs, LogDumpArgs, Quarantine, RepairArgs};
+pub(crate) use logging::{Logging, start_logging};
+pub(crate) use multiraft_server_client::text::escape;
+use node::node_args::{DrainArgs, NodeStatusArgs};
+pub(crate) use output::{print_line, print_message, print_note};
+pub(crate) use status_table::summary_table;
 
 #[cfg(test)]
 mod tests;

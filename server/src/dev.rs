@@ -24,7 +24,7 @@ use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{Event, GroupConfig, MemberConfig, WatchRequest};
 use multiraft_server_client::{Options, cluster};
 use multiraft_server_service::api::console::merge::is_directory;
-use multiraft_server_service::config::{Config, Tuning};
+use multiraft_server_service::config::Config;
 use multiraft_server_service::node::{Node, NodeError};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -69,7 +69,7 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
         );
         return Err(unusable_data(&args, &content));
     }
-    // Backups need the metadata group. A first run creates it below, but the data of an earlier release may lack it.
+    // Backups need the metadata group. A first run creates it below, but stored data can lack it.
     let can_back_up = is_first_run || args.data_dir.join("node-1/cluster").exists();
     let backup = can_back_up
         .then(|| backup::prepare(&args.data_dir))
@@ -79,12 +79,11 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
     bar.set_message(format!("starting {} nodes", args.nodes));
     let mut nodes = Vec::new();
     for id in 1..=args.nodes {
-        let mut tuning = Tuning::default();
-        // The nodes share one host, so each of them shifts the groups' dedicated ports by a different amount.
-        tuning.group_port_offset = id - 1;
-        tuning.backup.clone_from(&backup);
-        ZONES[usize::from(id - 1) % ZONES.len()].clone_into(&mut tuning.zone);
-        match Node::start_tuned(&config(&args, id)?, tuning).await {
+        let config = Config {
+            backup: backup.clone(),
+            ..config(&args, id)?
+        };
+        match Node::start(&config).await {
             Ok(node) => nodes.push(node),
             Err(error) => {
                 stop(nodes).await;
@@ -213,6 +212,9 @@ fn config(args: &DevArgs, id: u16) -> Result<Config, Failure> {
         api_port: port(0)?,
         raft_port: port(RAFT_PORT_OFFSET)?,
         data_dir: args.data_dir.join(format!("node-{id}")),
+        zone: ZONES[usize::from(id - 1) % ZONES.len()].to_owned(),
+        // The nodes share one host, so each of them shifts the groups' dedicated ports by a different amount.
+        group_port_offset: id - 1,
         ..Config::new(node)
     })
 }

@@ -13,18 +13,17 @@
 use std::net::IpAddr;
 
 use bytes::Bytes;
-use multiraft_engine::types::GroupId;
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use multiraft_server_client::etcd_error::EtcdError;
 use multiraft_server_client::{Channel, Client, Error, Failover, GroupRef, Options};
-use multiraft_server_service::config::{DEFAULT_GROUP, GROUP_DOMAIN};
+use multiraft_server_service::config::GROUP_DOMAIN;
 use multiraft_server_service::error::ELSEWHERE;
 use multiraft_server_service::groups::route::Routes;
 use tonic::transport::Uri;
 use tonic::{Request, Response, Status};
 
-use crate::compat::responses;
+use crate::responses;
 
 /// A connection to one group, through one endpoint at a time.
 pub(crate) struct KeyClient<'a> {
@@ -217,7 +216,7 @@ fn check_endpoints_agree(endpoints: &[String]) -> Result<(), Error> {
 }
 
 /// Whether an endpoint's host name can select a group, as `orders.localhost` does. Such a name has a dot, and is not an IP address.
-pub(crate) fn may_name_group(endpoint: &str) -> bool {
+fn may_name_group(endpoint: &str) -> bool {
     host(endpoint).is_some_and(|host| {
         host.contains('.') && host.trim_matches(['[', ']']).parse::<IpAddr>().is_err()
     })
@@ -242,7 +241,6 @@ fn group_reported_missing(failure: &Error) -> Option<GroupRef> {
 fn group_in_domain(host: &str, domain: &str) -> Option<GroupRef> {
     // `Routes` holds a node's rules for selecting a group. `own` is the node's own host name, which the client does not know.
     let routes = Routes {
-        default: GroupId(DEFAULT_GROUP),
         domains: vec![domain.to_owned()],
         own: String::new(),
     };

@@ -26,7 +26,7 @@ pub fn run() -> ExitCode {
     abort_on_panic();
     // If the program was invoked as `etcd`, this turns the arguments into those of `multiraft etcd`.
     let arguments = drop_in::with_subcommand(std::env::args_os());
-    let matches = tree::with_aliases().get_matches_from(arguments);
+    let matches = tree::command().get_matches_from(arguments);
     let code = execute(&matches).map_or_else(report, |()| ExitCode::SUCCESS);
     flush_log();
     code

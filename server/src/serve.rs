@@ -26,14 +26,14 @@ pub async fn run(flags: &Given) -> Result<(), Failure> {
     let is_new_node = matches!(stored_identity(&settings.config.log_dir()), Ok(None));
     // A new node with `--wait-for-cluster` may wait for ever for its node id, so a signal is allowed to cancel its start. Such a
     // node needs no graceful shutdown, because it has no groups yet.
-    let is_waiting = settings.tuning.waits_for_cluster && is_new_node;
+    let is_waiting = settings.config.waits_for_cluster && is_new_node;
     let started = tokio::select! {
-        started = Node::start_tuned(&settings.config, settings.tuning.clone()) => started,
+        started = Node::start(&settings.config) => started,
         () = signals.recv(), if is_waiting => return Ok(()),
     };
     let node = started.map_err(|error| Failure::node("serve", error))?;
     notify(NotifyState::Ready);
-    let joins_cluster = !settings.tuning.join.is_empty() || settings.tuning.join_any.is_some();
+    let joins_cluster = !settings.config.join.is_empty() || settings.config.join_any.is_some();
     let suggestion = if is_new_node && !joins_cluster {
         greeting::CREATE_CLUSTER
     } else {

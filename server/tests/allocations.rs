@@ -9,8 +9,8 @@ use multiraft_proto::etcdserverpb::{PutRequest, RangeRequest};
 use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{BootstrapRequest, GroupConfig, MemberConfig};
-use multiraft_server::config::Config;
-use multiraft_server::node::Node;
+use multiraft_server_service::config::Config;
+use multiraft_server_service::node::Node;
 use prost::Message;
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 

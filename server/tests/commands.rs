@@ -1,6 +1,5 @@
 //! The command line as its users run it: each verb, for people and for scripts, and the metrics page.
 
-mod aliases;
 mod documentation;
 mod endpoints;
 mod imports;

@@ -4,6 +4,9 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use multiraft_proto::node::node_client::NodeClient;
+use multiraft_proto::node::{BootstrapRequest, GroupConfig};
+use multiraft_server_client::address::parse_member;
 use multiraft_tests_harness::{Running, Signal, free_base};
 
 use crate::support::lines::Lines;
@@ -82,6 +85,17 @@ fn out(output: &Output) -> String {
     String::from_utf8(output.stdout.clone()).unwrap()
 }
 
+/// Starts a group at one node, which does not check the addresses of the members. Each member is a node id and a Raft port.
+#[tokio::main(flavor = "current_thread")]
+async fn bootstrap_at(api_port: u16, group_id: u32, members: [(u32, u16); 2]) {
+    let members = members.map(|(id, port)| parse_member(&format!("{id}=127.0.0.1:{port}")));
+    let members = members.map(Result::unwrap).into();
+    let group = Some(GroupConfig { group_id, members });
+    let node = NodeClient::connect(format!("http://127.0.0.1:{api_port}")).await;
+    let request = BootstrapRequest { group };
+    node.unwrap().bootstrap(request).await.unwrap();
+}
+
 #[test]
 fn what_it_prints_works_as_printed_and_the_data_is_found_again() {
     let dir = tempfile::tempdir().unwrap();
@@ -120,15 +134,8 @@ fn what_it_prints_works_as_printed_and_the_data_is_found_again() {
     let first = first_line(watch);
     assert!(first.contains("MemberReady"), "{first}");
     // A group with a wrong address for node 2 does not look like another --base-port at the next start.
-    let members = format!(
-        "--member 1=127.0.0.1:{} --member 2=127.0.0.1:{}",
-        base + 101,
-        base + 2
-    );
-    out(&shell(&list.replace(
-        "group list",
-        &format!("bootstrap --group 99 {members}"),
-    )));
+    let members = [(1, base + 101), (2, base + 2)];
+    bootstrap_at(base + 1, 99, members);
     let rest = dev.interrupt();
     assert!(rest.ends_with("stopped; the same command finds all data again\n"));
 

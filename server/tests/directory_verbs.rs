@@ -155,8 +155,6 @@ async fn a_cluster_is_founded_and_operated_through_one_address() {
     cluster.nodes[2].kill();
     shell.awaits("node retire 3", "is retired").await;
     shell.says("node decommission 3", 1, "cannot move");
-    let disk = cluster.nodes[3].data_dir.display();
-    shell.says(&format!("store downgrade {disk}"), 1, "is enrolled");
 }
 
 /// Enrols the nodes 1 to 3.
@@ -185,7 +183,7 @@ async fn found(shell: &Shell<'_>, nodes: &[Process]) {
     shell.says(
         &format!("cluster init --endpoint {three}"),
         0,
-        "cannot go back to release 0.1.1 or earlier",
+        "1 2 3 are enrolled",
     );
     shell.says(
         &format!("cluster init --endpoint {three}"),

@@ -167,9 +167,7 @@ async fn keys_are_compared_watched_and_compacted() {
     assert_eq!(done(node, &claim), "else, revision 2\nowner\tme\n");
     let mut quoted = claim;
     quoted[3] = r#"version("owner") = 0"#;
-    let reading = r#"note: `version("owner") = 0` compares the key `owner` by `=` with 0"#;
-    let want = format!("else, revision 2\nowner\tme\n{reading}\n");
-    assert_eq!(done(node, &quoted), want);
+    assert_eq!(done(node, &quoted), "else, revision 2\nowner\tme\n");
     done(node, &["kv", "put", "owner", "you"]);
     assert_eq!(done(node, &["kv", "get", "owner", "--rev", "2"]), "me");
     let compacted = done(node, &["kv", "compact"]);

@@ -186,19 +186,6 @@ async fn the_shared_log_is_bounded_and_space_comes_back_and_a_restart_loads_noth
         .unwrap();
     assert!(size(2) < 1_750_000, "{}", size(2));
 
-    let dir = node.data_dir.to_str().unwrap();
-    let program = env!("CARGO_BIN_EXE_multiraft");
-    for (dir, cause) in [
-        (dir, "stop its node"),
-        (program, "is not a directory"),
-        ("missing", "missing is not a directory"),
-    ] {
-        let downgrade = std::process::Command::new(program)
-            .args(["store", "downgrade", dir])
-            .output();
-        let said = String::from_utf8(downgrade.unwrap().stderr).unwrap();
-        assert!(said.contains(cause), "{said}");
-    }
     // The stop stores what was just written. From then on the groups are idle, and a crash loads none either.
     assert_eq!(cluster.nodes[0].stop(), Some(0));
     cluster.nodes[0].start();

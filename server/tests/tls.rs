@@ -12,7 +12,7 @@ use multiraft_proto::etcdserverpb::MemberAddRequest;
 use multiraft_proto::etcdserverpb::cluster_client::ClusterClient;
 use multiraft_proto::node::WatchRequest;
 use multiraft_proto::node::node_client::NodeClient;
-use multiraft_server::etcd::certificate::TENANT_URI;
+use multiraft_server_service::access::certificate::TENANT_URI;
 use multiraft_tests_harness::{Running, free_ports};
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::pem::PemObject;

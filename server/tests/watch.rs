@@ -5,7 +5,7 @@ use crate::support::{Cluster, PATIENCE, put};
 use multiraft_proto::node::event::Event as Kind;
 use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{Event, GroupConfig, WatchRequest};
-use multiraft_server::events::feed::RING_EVENTS;
+use multiraft_server_service::groups::events::feed::RING_EVENTS;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};

@@ -12,24 +12,6 @@ use crate::MAX_PAYLOAD_BYTES;
 /// Upper bound for the number of writer threads.
 pub(crate) const MAX_WRITERS: i64 = 4096;
 
-/// The arguments of `multiraft bench`.
-#[derive(Debug, Clone, Args)]
-pub struct BenchArgs {
-    /// The benchmark.
-    #[command(subcommand)]
-    pub command: BenchCommand,
-}
-
-/// The subcommands of `multiraft bench`.
-#[derive(Debug, Clone, Subcommand)]
-pub enum BenchCommand {
-    /// Compare the shared log with a raw file on the same disk.
-    Log(BenchLogArgs),
-    /// The benchmarks of groups.
-    #[command(flatten)]
-    Groups(GroupsCommand),
-}
-
 /// The benchmarks of groups, which run three nodes in this process.
 #[derive(Debug, Clone, Subcommand)]
 pub enum GroupsCommand {

@@ -3,6 +3,35 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use multiraft_server_client::Error as ClientError;
+
+/// Why a `bench` command has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The benchmark itself has failed.
+    #[error(transparent)]
+    Bench(#[from] BenchError),
+    /// The flags are invalid, or a call to a server has failed.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    /// The report cannot be printed.
+    #[error("standard output: {0}")]
+    Output(io::Error),
+}
+
+impl Error {
+    pub(crate) fn usage(message: impl Into<String>) -> Self {
+        let message = message.into();
+        ClientError::Usage { message }.into()
+    }
+
+    /// Returns an error that is printed as `what: message`, where `what` is the command's name.
+    pub(crate) fn refused(what: &'static str, message: impl Into<String>) -> Self {
+        let message = message.into();
+        ClientError::Refused { what, message }.into()
+    }
+}
+
 /// Why a benchmark has ended without a result. The benchmark's files are removed after any of these errors, unless `--keep` is given.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages name the fields")]

@@ -20,15 +20,14 @@ use self::other_load::CpuTimes;
 use crate::append::{self, Compaction, Plan};
 use crate::args::{MAX_WRITERS, seconds};
 use crate::groups::readable;
-use crate::internal::{Error, Running};
 use crate::page::{self, Axis, Curve};
 use crate::plot::figure_table;
 use crate::stop::Signals;
 use crate::sweep::progress_bar;
 use crate::work_dir::{MARGIN_BYTES, WorkDir, check_disk};
 use crate::{
-    BenchError, Figure, Latency, MAX_PAYLOAD_BYTES, OutputFormat, Stop, append_to_log, check_new,
-    print, print_line, write_page,
+    BenchError, Error, Figure, Latency, MAX_PAYLOAD_BYTES, OutputFormat, Running, Stop,
+    append_to_log, check_new, print, print_line, write_page,
 };
 
 /// The flags of `multiraft bench fsync`.

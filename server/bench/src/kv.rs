@@ -17,12 +17,11 @@ use tonic::{Request, Status};
 
 use crate::args::seconds;
 use crate::groups::readable;
-use crate::internal::{Error, Running};
 use crate::measure::{count_f64, new_histogram};
 use crate::plot::figure_table;
 use crate::stop::{POLL, Signals, Stop};
 use crate::usage::{MEMORY_NOTE, Servers, Usage};
-use crate::{Figure, Latency, OutputFormat, print, print_line, spinner};
+use crate::{Error, Figure, Latency, OutputFormat, Running, print, print_line, spinner};
 
 /// The command's name in error messages.
 const WHAT: &str = "bench kv";

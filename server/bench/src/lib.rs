@@ -5,7 +5,7 @@
 //! - The remaining benchmarks measure only "the log", the write-ahead log that all Raft groups of a node share. They compare the log
 //!   with plain files on the same disk.
 //!
-//! **This crate is internal to the `multiraft` program.** Its existing public items keep working, but no new ones are added.
+//! **This crate is internal to the `multiraft` program, and can change in any release.**
 //!
 //! The benchmarks of the log are:
 //!
@@ -24,13 +24,11 @@
 #![forbid(unsafe_code)]
 
 mod append;
-pub mod args;
-mod command_error;
+mod args;
+mod command;
 mod error;
 mod fsync;
 mod groups;
-#[doc(hidden)]
-pub mod internal;
 mod kv;
 mod log_store;
 mod measure;
@@ -45,42 +43,39 @@ mod store;
 mod stored;
 mod sweep;
 mod sync_counter;
-pub mod tenants;
+mod tenants;
 mod usage;
 mod work_dir;
 
 use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
-use std::pin::Pin;
 use std::time::Duration;
 
 use append::{Compaction, Plan};
-pub use command_error::CommandError;
-pub use error::BenchError;
+pub use command::{Command, Running};
+pub use error::{BenchError, Error};
 use indicatif::{ProgressBar, ProgressStyle};
-use internal::Error;
 use log_store::LogStore;
-pub use measure::{Figure, Latency};
+use measure::{Figure, Latency};
 use multiraft::Authentication;
 use multiraft_logdb::Writes;
-pub use payload::MAX_PAYLOAD_BYTES;
+use payload::MAX_PAYLOAD_BYTES;
 use raw::Raw;
-pub use report::{
+use report::{
     AppendReport, CompactReport, LoadFields, RawAppend, RawRecovery, ReadReport, RecoverReport,
 };
 use serde::Serialize;
 use serde_json::{Value, json};
 use shards::Shards;
 use stop::Signals;
-pub use stop::Stop;
+use stop::Stop;
 use store::Store;
 use sync_counter::NEW_LOG_SYNCS;
 use work_dir::{MARGIN_BYTES, WorkDir};
 
 use crate::args::{
-    AppendBenchArgs, BenchArgs, BenchCommand, BenchLogArgs, GroupsCommand, GroupsWorkload,
-    LogWorkload, Variant,
+    AppendBenchArgs, BenchLogArgs, GroupsCommand, GroupsWorkload, LogWorkload, Variant,
 };
 
 /// The command's name in error messages.
@@ -91,40 +86,27 @@ const LATENCY_CURVE: [u32; 6] = [1, 8, 64, 512, 4096, 32_768];
 /// A function that returns a node's peer certificates for `--tls`. Its first call creates them in the given directory.
 pub type Issuer = fn(&Path, u32) -> Result<Authentication, String>;
 
-/// Runs a benchmark until it finishes, or until the process receives SIGINT or SIGTERM.
-pub fn run(
-    args: BenchArgs,
-    issuer: Issuer,
-) -> Pin<Box<dyn Future<Output = Result<(), CommandError>> + Send>> {
-    let what = match args.command {
-        BenchCommand::Log(_) => WHAT,
-        BenchCommand::Groups(_) => "bench",
-    };
-    Box::pin(command_error::adapt(
-        what,
-        internal::run_local(args, issuer),
-    ))
+/// Returns the future that runs a benchmark of the log. SIGINT or SIGTERM stops the benchmark early.
+#[inline(never)]
+fn start_log(args: BenchLogArgs) -> Running {
+    Box::pin(async move {
+        let mut signals = Signals::listen()?;
+        check_flags(&args.workload)?;
+        signals
+            .run_blocking(move |stop| run_log_benchmark(&args, stop))
+            .await
+    })
 }
 
-/// Runs the chosen benchmark of the log or of Raft groups. SIGINT or SIGTERM stops the benchmark early.
-async fn run_until_stopped(args: BenchArgs, issuer: Issuer) -> Result<(), Error> {
-    let mut signals = Signals::listen()?;
-    let args = match args.command {
-        BenchCommand::Log(args) => args,
-        BenchCommand::Groups(command) => return run_groups(command, issuer, signals).await,
-    };
-    check_flags(&args.workload)?;
-    signals
-        .run_blocking(move |stop| run_log_benchmark(&args, stop))
-        .await
+/// Returns the future that runs a benchmark of Raft groups. SIGINT or SIGTERM stops the benchmark early.
+#[inline(never)]
+fn start_groups(command: GroupsCommand, issuer: Issuer) -> Running {
+    Box::pin(run_groups(command, issuer))
 }
 
 /// Runs a benchmark of Raft groups. A single run happens in this process, and a sweep starts a child process for each run.
-async fn run_groups(
-    command: GroupsCommand,
-    issuer: Issuer,
-    mut signals: Signals,
-) -> Result<(), Error> {
+async fn run_groups(command: GroupsCommand, issuer: Issuer) -> Result<(), Error> {
+    let mut signals = Signals::listen()?;
     let (workload, mut args) = command.split();
     let format = match (args.json_pretty, args.json) {
         (true, _) => OutputFormat::PrettyJson,

@@ -3,7 +3,6 @@
 //! Each control plane ("tenant") has objects of several kinds, and one watch for each kind. It makes the calls of an API server on
 //! a fixed schedule (an open loop). Latency is measured from a call's scheduled time, so that a stall is not hidden.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,11 +18,10 @@ use tenant::{Call, Tenant};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::internal::{Error, Running};
 use crate::measure::count_f64;
 use crate::stop::Signals;
 use crate::usage::Usage;
-use crate::{BenchError, CommandError, OutputFormat, command_error, print};
+use crate::{BenchError, Error, OutputFormat, Running, print};
 
 mod args;
 mod batching;
@@ -39,16 +37,6 @@ const WHAT: &str = "bench tenants";
 const MAX_CONCURRENT_SETUPS: usize = 8;
 /// How long the benchmark waits for outstanding watch events after the load has ended.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Runs the benchmark, and prints its report.
-pub fn run(
-    args: TenantsArgs,
-    options: Options,
-    is_json: bool,
-) -> Pin<Box<dyn Future<Output = Result<(), CommandError>> + Send>> {
-    let running = start(args, options, OutputFormat::of_json_flag(is_json));
-    Box::pin(command_error::adapt(WHAT, running))
-}
 
 /// Returns the future that runs the whole benchmark. The future creates temporary groups if needed, and deletes them afterwards.
 #[inline(never)]

@@ -12,7 +12,6 @@ mod background;
 mod engine;
 mod enrolment;
 mod error;
-#[doc(hidden)]
 pub mod founding_order;
 mod listeners;
 pub mod member;
@@ -35,7 +34,7 @@ use tonic_health::server::HealthReporter;
 pub use self::error::NodeError;
 use crate::access::Access;
 use crate::backup;
-use crate::config::{Config, NodeSettings, Tuning};
+use crate::config::Config;
 use crate::groups::{Backend, NodeInfo, NodeParts, condition};
 use crate::operations::Operations;
 
@@ -66,33 +65,22 @@ pub struct Node {
 
 impl Node {
     /// Opens the data directory, starts all groups in it and serves.
-    ///
-    /// A [`Config`] lacks some flags of `serve`, such as `--join` and `--zone`. [`Self::start_tuned`] takes them.
     pub async fn start(config: &Config) -> Result<Self, NodeError> {
-        Self::start_tuned(config, Tuning::default()).await
-    }
-
-    /// As [`Self::start`], with the further settings in `tuning`.
-    pub async fn start_tuned(config: &Config, tuning: Tuning) -> Result<Self, NodeError> {
         let disk = FsDisk::new(&config.log_dir(), multiraft_logdb::Access::ReadWrite);
-        Self::assemble_boxed(Arc::new(disk), NodeSettings::new(config, tuning)).await
+        Self::start_on(Arc::new(disk), config).await
     }
 
     /// As [`Self::start`], with the log's segments on another disk.
-    pub async fn start_on(disk: Arc<dyn Disk>, config: &Config) -> Result<Self, NodeError> {
-        Self::assemble_boxed(disk, config.into()).await
-    }
-
-    /// Boxes the future of [`Self::assemble`], so that an edit of the command-line crate compiles quickly.
     ///
-    /// A bare future is compiled in the crate that awaits it, together with all generic code that it reaches: here, the whole
-    /// request path. The box keeps that code in this crate and at its optimisation level.
+    /// The future is boxed, so that an edit of the command-line crate compiles quickly. A bare future is compiled in the crate that
+    /// awaits it, together with all generic code that it reaches: here, the whole request path. The box keeps that code in this crate
+    /// and at its optimisation level.
     #[inline(never)]
-    fn assemble_boxed(
+    pub fn start_on(
         disk: Arc<dyn Disk>,
-        settings: NodeSettings,
+        config: &Config,
     ) -> BoxFuture<'static, Result<Self, NodeError>> {
-        Box::pin(Self::assemble(disk, settings))
+        Box::pin(Self::assemble(disk, config.clone()))
     }
 
     /// Returns the node's identity and addresses.
@@ -119,7 +107,6 @@ impl Node {
     }
 
     /// Whether the log or the store has failed. The engine then serves nothing (it is "fenced") until a restart.
-    #[doc(hidden)]
     pub fn has_failed(&self) -> bool {
         self.parts.host.metrics().fenced.get() != 0
     }

@@ -214,16 +214,10 @@ impl Request {
     ) -> Result<(), Failure> {
         let request = UpdateGroupRequest {
             group: group.group_id.to_string(),
-            authority: Some(authority.clone()),
+            authority: Some(authority),
             ..UpdateGroupRequest::default()
         };
         let changed = directory.update_group(request).await?;
-        // An older node ignores the field, and reports success.
-        let mut recorded = changed.groups.iter().flat_map(|group| &group.authorities);
-        if !recorded.any(|recorded| *recorded == authority) {
-            let text = "the cluster has not recorded the tenant's authority: upgrade all its nodes";
-            return Err(refused(text.to_owned()));
-        }
         (self.on_warnings)(&changed.warnings);
         Ok(())
     }

@@ -10,7 +10,7 @@ use multiraft_server_client::etcd_error::EtcdError;
 use tonic::{Code, Status};
 
 use super::failure::chain;
-use crate::compat::responses;
+use crate::responses;
 
 const UNKNOWN_OUTCOME: &str =
     "a write may have taken effect, or may do so later: read before you repeat it";

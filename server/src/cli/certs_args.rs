@@ -28,7 +28,7 @@ pub(crate) enum CertsSubcommand {
     /// Create a cluster's two CAs, one for clients and one for peers.
     Init(InitCertsArgs),
     /// Issue a node's two certificates, one for the API and one for peers.
-    Node(NodeOrSeatArgs),
+    Node(NodeCertArgs),
     /// Issue a client certificate.
     Client(ClientCertArgs),
     /// Add certificates to the CRLs of their CAs.
@@ -64,7 +64,7 @@ pub struct InitCertsArgs {
 
 /// The arguments of `multiraft certs node`.
 #[derive(Debug, Args)]
-pub(crate) struct NodeOrSeatArgs {
+pub(crate) struct NodeCertArgs {
     /// The directory that `certs init` created.
     #[arg(long, value_name = "DIR", default_value = "certs")]
     pub dir: PathBuf,

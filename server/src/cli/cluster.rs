@@ -34,7 +34,6 @@ pub(crate) enum ClusterSubcommand {
         after_long_help = "The first endpoint creates the directory. It enrols the other endpoints, and all nodes that share \
         groups with them, without downtime. All these nodes must respond. Existing groups are pinned until `group manage`. The \
         subcommand is safe to repeat.\n\n\
-        AN ENROLLED DISK CANNOT GO BACK TO RELEASE 0.1.1 OR EARLIER.\n\n\
         Further nodes start with `serve --join RAFT_ADDRESS`.\n\n\
         Examples:\n  \
         multiraft cluster init --endpoint a:8080\n  \
@@ -61,8 +60,7 @@ pub(crate) enum ClusterSubcommand {
     },
     /// Enrol running nodes, with their groups.
     #[command(
-        after_long_help = "All nodes that share groups with the named nodes are enrolled too. An enrolled disk cannot go back \
-        to release 0.1.1 or earlier.\n\n\
+        after_long_help = "All nodes that share groups with the named nodes are enrolled too.\n\n\
         Example:\n  multiraft cluster adopt d:5000 e:5000 --endpoint a:8080"
     )]
     Adopt {

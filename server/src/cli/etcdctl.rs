@@ -49,8 +49,7 @@ pub(super) fn with_etcdctl_spellings(mut command: Command) -> Command {
     }
     if command.get_name() == "get" && find_argument(&command, "key").is_some() {
         // `--print-value-only` does nothing, because `get` already prints only the value of a single key. It is rejected for a range.
-        let mut incompatible_ids = vec!["end", "prefix", "from-key", "keys_only", "count_only"];
-        incompatible_ids.retain(|id| find_argument(&command, id).is_some());
+        let incompatible_ids = ["end", "prefix", "from-key", "keys_only", "count_only"];
         let flag = hidden_switch("print-value-only").requires("key");
         command = command.arg(flag.conflicts_with_all(incompatible_ids));
     }
@@ -108,12 +107,12 @@ fn add_spelling(command: Command, flag: Arg, effect: Effect) -> Command {
 mod tests {
     use clap::FromArgMatches;
 
-    use crate::cli::tree::{Tree, with_aliases};
+    use crate::cli::tree::{self, Tree};
 
     /// Returns the `Debug` text of all arguments that the subcommand receives.
     fn parse(line: &str) -> Result<String, clap::Error> {
         let words = std::iter::once("multiraft").chain(line.split(' '));
-        let matches = with_aliases().try_get_matches_from(words)?;
+        let matches = tree::command().try_get_matches_from(words)?;
         Ok(format!("{:?}", Tree::from_arg_matches(&matches)?))
     }
 

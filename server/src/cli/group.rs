@@ -3,58 +3,43 @@
 //! A group's *tenant* is the set of its clients. The *planner* is the part of the cluster that places replicas on nodes, and
 //! replaces failed replicas. It never changes the members of a *pinned* group.
 
-pub(super) mod backup_commands;
+mod backup_commands;
 mod create;
 mod credentials;
 mod delete;
 pub(super) mod group_args;
 mod list;
-pub(super) mod maintenance_commands;
+mod maintenance_commands;
 pub(super) mod member_commands;
 pub(super) mod operator_args;
 mod placement_commands;
 mod policy_args;
-pub(super) mod recover;
+mod recover;
 mod replace;
 mod set;
 pub(super) mod source_args;
 
 use clap::Subcommand;
 
-pub(crate) use self::backup_commands::BumpArgs;
-use self::backup_commands::print_import_result;
-pub(crate) use self::create::CreateFlags;
+use self::create::CreateArgs;
 use self::credentials::CredentialsArgs;
-use self::delete::UndeleteArgs;
-pub(crate) use self::delete::{DeleteFlags, ForceArgs};
-pub(crate) use self::list::ListFlags;
+use self::delete::{DeleteArgs, UndeleteArgs};
+use self::list::ListArgs;
 use self::placement_commands::{ManageArgs, MoveArgs, PinArgs};
-pub(crate) use self::replace::ReplaceArgs;
-use self::set::SetArgs;
+use self::set::{RenameArgs, SetArgs};
 use super::backup::group_restore::{self, RestoreArgs};
 use super::{
-    AddArgs, CreateArgs, DeleteArgs, ExportArgs, Failure, GroupListArgs, GroupStatusArgs,
-    ImportArgs, JoinArgs, LeaveArgs, MemberArgs, RecoverArgs, RenameArgs, ReplicaArgs,
-    TransferArgs, status_commands,
+    AddArgs, ExportArgs, Failure, GroupStatusArgs, ImportArgs, JoinArgs, LeaveArgs, MemberArgs,
+    RecoverArgs, ReplicaArgs, TransferArgs, status_commands,
 };
 
 /// The subcommands of `multiraft group`, ordered by task: lifecycle, backups, placement, membership, maintenance and recovery.
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupSubcommand {
     /// Create groups.
-    Create {
-        #[command(flatten)]
-        args: CreateArgs,
-        #[command(flatten)]
-        flags: CreateFlags,
-    },
+    Create(CreateArgs),
     /// List groups with their names, members and leaders.
-    List {
-        #[command(flatten)]
-        flags: ListFlags,
-        #[command(flatten)]
-        args: GroupListArgs,
-    },
+    List(ListArgs),
     /// Show the status of each replica of groups.
     Status(GroupStatusArgs),
     /// Change the settings of a group.
@@ -62,32 +47,15 @@ pub(crate) enum GroupSubcommand {
     /// Issue, rotate and revoke the client certificates of a group's tenant.
     Credentials(CredentialsArgs),
     /// Set or change the name of a group.
-    Rename {
-        #[command(flatten)]
-        args: RenameArgs,
-        #[command(flatten)]
-        force_flag: ForceArgs,
-    },
+    Rename(RenameArgs),
     /// Delete a group and all its data on all its nodes.
-    Delete {
-        #[command(flatten)]
-        args: DeleteArgs,
-        #[command(flatten)]
-        flags: DeleteFlags,
-    },
+    Delete(DeleteArgs),
     /// Bring back a deleted group whose data is still kept.
     Undelete(UndeleteArgs),
     /// Export a group as an etcd snapshot file.
     Export(ExportArgs),
     /// Create a group from the state of an etcd or of another group.
-    Import {
-        #[command(flatten)]
-        args: ImportArgs,
-        #[command(flatten)]
-        bump: BumpArgs,
-        #[command(flatten)]
-        flags: ReplaceArgs,
-    },
+    Import(ImportArgs),
     /// Restore a group to a time or a revision from the continuous backup.
     Restore(RestoreArgs),
     /// Move the voters of a group to chosen nodes.
@@ -124,22 +92,19 @@ impl GroupSubcommand {
         // A closed output pipe normally ends a command silently. `Failure::loud` turns it into a failure, for the commands whose
         // work the closed pipe may have interrupted.
         match self {
-            Self::Create { args, flags } => create::create(args, flags).await,
-            Self::List { args, flags } => list::list(args, flags).await,
+            Self::Create(args) => create::create(args).await,
+            Self::List(args) => list::list(args).await,
             Self::Status(args) => status_commands::groups(args).await,
             Self::Set(args) => set::set(args).await,
             Self::Credentials(args) => credentials::credentials(args).await,
-            Self::Rename { args, force_flag } => set::rename(args, force_flag).await,
-            Self::Delete { args, flags } => delete::delete(args, flags).await,
+            Self::Rename(args) => set::rename(args).await,
+            Self::Delete(args) => delete::delete(args).await,
             Self::Undelete(args) => delete::undelete(args).await,
             Self::Export(args) => backup_commands::export(args).await,
-            Self::Import { args, bump, flags } if flags.replace => {
-                let replaced = Box::pin(replace::replace(args, bump, flags)).await;
-                replaced.map_err(Failure::loud)
-            }
-            Self::Import { args, bump, .. } => {
-                backup_commands::import(args, bump, print_import_result).await
-            }
+            Self::Import(args) if args.replacement.replace => Box::pin(replace::replace(args))
+                .await
+                .map_err(Failure::loud),
+            Self::Import(args) => backup_commands::import(args).await.map_err(Failure::loud),
             Self::Restore(args) => Box::pin(group_restore::restore(args))
                 .await
                 .map_err(Failure::loud),

@@ -2,15 +2,15 @@
 //!
 //! The directory (the cluster's metadata group) stores a mode for each node, such as maintenance. The API calls that mode `Wish`.
 
-pub(super) mod event_line;
-pub(crate) mod node_args;
-pub(super) mod node_commands;
-pub(crate) mod watch;
+mod event_line;
+pub(super) mod node_args;
+mod node_commands;
+mod watch;
 
 use clap::Subcommand;
 use multiraft_proto::cluster::node_record::Wish;
 
-use self::node_args::{Decommission, MaintainArgs, NodeList, NodeModeArgs, PositionalNode};
+use self::node_args::{Decommission, MaintainArgs, NodeModeArgs};
 use self::node_commands::set_mode;
 use self::watch::Watch;
 use super::{ConnectionArgs, DrainArgs, Failure, NodeStatusArgs, status_commands};
@@ -25,21 +25,11 @@ pub(crate) enum NodeSubcommand {
     )]
     List(ConnectionArgs),
     /// Show the state, contents and peer connections of nodes.
-    Status {
-        #[command(flatten)]
-        nodes: NodeList,
-        #[command(flatten)]
-        args: NodeStatusArgs,
-    },
+    Status(NodeStatusArgs),
     /// Print a node's events, one per line.
     Watch(Watch),
     /// Transfer the leadership of all groups away from a node, for maintenance.
-    Drain {
-        #[command(flatten)]
-        positional: PositionalNode,
-        #[command(flatten)]
-        args: DrainArgs,
-    },
+    Drain(DrainArgs),
     /// Keep a node's replicas in place while it is down for maintenance.
     Maintain(MaintainArgs),
     /// End the maintenance or the decommissioning of a node.
@@ -61,16 +51,9 @@ impl NodeSubcommand {
         // The last argument of `set_mode` is the duration of the maintenance in milliseconds. The other modes pass 0.
         match self {
             Self::List(connection) => node_commands::list(&connection).await,
-            Self::Status { nodes, args } => status_commands::nodes(args, &nodes.ids()).await,
+            Self::Status(args) => status_commands::nodes(args).await,
             Self::Watch(args) => watch::watch(args).await,
-            Self::Drain {
-                positional,
-                mut args,
-            } => {
-                // `drain` reads only `--node`, so a positional node id is stored there.
-                args.node.id = positional.or_flag(args.node.id);
-                node_commands::drain(args).await
-            }
+            Self::Drain(args) => node_commands::drain(args).await,
             Self::Maintain(args) => {
                 set_mode("node maintain", &args.node, Wish::Maintenance, args.millis).await
             }

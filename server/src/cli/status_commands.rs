@@ -8,8 +8,9 @@ use super::output::{json_line, print_line, print_message};
 use super::status_table::{node_table, replica_table};
 use super::{ConnectionArgs, Failure, GroupStatusArgs, NodeStatusArgs};
 
-/// Shows the nodes with these ids. If `ids` is empty, shows the nodes that `--endpoint` names.
-pub(super) async fn nodes(args: NodeStatusArgs, ids: &[u32]) -> Result<(), Failure> {
+/// Shows the nodes with the given ids. Without ids, it shows the nodes that `--endpoint` names.
+pub(super) async fn nodes(args: NodeStatusArgs) -> Result<(), Failure> {
+    let ids = [args.nodes, args.ids].concat();
     if ids.is_empty() {
         return show_endpoints(&args.connection, &[], node_table).await;
     }
@@ -20,7 +21,7 @@ pub(super) async fn nodes(args: NodeStatusArgs, ids: &[u32]) -> Result<(), Failu
             .status(&[])
             .await
     };
-    fetch_and_print(&args.connection, ids, fetch_status, node_table).await
+    fetch_and_print(&args.connection, &ids, fetch_status, node_table).await
 }
 
 /// Shows the groups' replicas on all nodes that the directory (the cluster's metadata group) lists.
@@ -45,19 +46,9 @@ pub(super) async fn show_endpoints(
     groups: &[GroupRef],
     render_table: fn(&[StatusResponse]) -> String,
 ) -> Result<(), Failure> {
-    show_adjusted(args, groups, |status| status, render_table).await
-}
-
-/// Works like [`show_endpoints`], and passes each response through `adjust_status` before printing it.
-pub(super) async fn show_adjusted(
-    args: &ConnectionArgs,
-    groups: &[GroupRef],
-    adjust_status: fn(StatusResponse) -> StatusResponse,
-    render_table: fn(&[StatusResponse]) -> String,
-) -> Result<(), Failure> {
     let fetch_status = async |endpoint: &String| {
         let client = Client::connect(endpoint, &args.options()).await?;
-        client.status(groups).await.map(adjust_status)
+        client.status(groups).await
     };
     fetch_and_print(args, &args.endpoint, fetch_status, render_table).await
 }

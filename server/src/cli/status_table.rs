@@ -29,7 +29,7 @@ pub fn node_table(nodes: &[StatusResponse]) -> String {
     fitted(node_rows(nodes), &optional)
 }
 
-pub(super) fn node_rows(nodes: &[StatusResponse]) -> Table {
+fn node_rows(nodes: &[StatusResponse]) -> Table {
     let mut table = table(&[
         "node", "state", "version", "cluster", "API", "Raft", "data", "groups", "leads",
         "peers up", "log", "free",
@@ -133,7 +133,7 @@ pub(super) fn replica_table(nodes: &[StatusResponse]) -> String {
     fitted(replica_rows(nodes), &optional)
 }
 
-pub(super) fn replica_rows(nodes: &[StatusResponse]) -> Table {
+fn replica_rows(nodes: &[StatusResponse]) -> Table {
     let mut table = table(&[
         "group",
         "name",
@@ -200,8 +200,7 @@ pub fn summary_table(nodes: &[StatusResponse], groups: u32) -> String {
     table.to_string()
 }
 
-/// Returns the cells for the size and the quota. Both are empty for a witness (a member without data) or a node of an older
-/// release, which report neither.
+/// Returns the cells for the size and the quota. Both are empty for a witness (a member without data), which reports neither.
 pub(super) fn size_and_quota(replica: &GroupStatus) -> [String; 2] {
     let size = replica
         .size_bytes
@@ -224,7 +223,7 @@ fn number_or_none(number: u64) -> String {
     }
 }
 
-/// Returns the name of the replica's role. An unknown role from a newer node is shown as its number.
+/// Returns the name of the replica's role. A role that this program does not know is shown as its number.
 pub(super) fn role_text(replica: &GroupStatus) -> String {
     match Role::try_from(replica.role) {
         Ok(role) => role.as_str_name().to_ascii_lowercase().replace('_', "-"),

@@ -1,4 +1,4 @@
-//! Runs `multiraft store`, which downgrades or salvages the key-value store of a stopped node.
+//! Runs `multiraft store`, which salvages the key-value store of a stopped node.
 
 use std::path::{Path, PathBuf};
 
@@ -13,17 +13,6 @@ use crate::drop_in::node_dir;
 /// The subcommands of `multiraft store`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum StoreCommand {
-    /// Convert the store to the format of release 0.1.1, before a rollback.
-    ///
-    /// The conversion needs as much free space as the store takes. A conversion that fails changes nothing. The next start of this
-    /// version migrates the store again. The subcommand refuses a node that is enrolled in a cluster's directory (its metadata
-    /// group).
-    #[command(after_long_help = "Example:\n  multiraft store downgrade data/node-1")]
-    Downgrade {
-        /// The node's data directory.
-        #[arg(value_hint = ValueHint::DirPath)]
-        dir: PathBuf,
-    },
     /// Write a backup of a damaged group, and list the values that cannot be read.
     ///
     /// The backup has the group's state as of its last checkpoint on this node. A put whose value is unreadable becomes a deletion
@@ -45,7 +34,6 @@ impl StoreCommand {
     pub(super) fn run(self) -> Result<(), Failure> {
         // `node_dir` finds the node's files inside the `--data-dir` of an etcd member. It leaves any other path unchanged.
         match self {
-            Self::Downgrade { dir } => Self::downgrade(&node_dir(&dir)),
             Self::Salvage { dir, group, file } => {
                 Self::salvage(&node_dir(&dir), GroupId(group), &file)
             }
@@ -71,29 +59,6 @@ impl StoreCommand {
             file.display(),
             salvaged.revision,
             salvaged.lost.len()
-        ))
-    }
-
-    fn downgrade(dir: &Path) -> Result<(), Failure> {
-        let refused = |message| Failure::Refused {
-            what: "store downgrade",
-            message,
-        };
-        if !dir.is_dir() {
-            return Err(refused(format!("{} is not a directory", dir.display())));
-        }
-        // The path `cluster` exists only if the node is enrolled: the cluster's metadata group (its "directory") has recorded it.
-        if dir.join("cluster").exists() {
-            return Err(refused(format!(
-                "{} is enrolled in a cluster's directory, and cannot go back to release 0.1.1",
-                dir.display()
-            )));
-        }
-        let converted = multiraft_kv::downgrade(&dir.join("kv"));
-        let converted = converted.map_err(|error| refused(error.to_string()))?;
-        print_line(&converted.map_or_else(
-            || "The store has the format of release 0.1.1 already.".to_owned(),
-            |groups| format!("The store has the format of release 0.1.1 now. Groups: {groups}."),
         ))
     }
 }

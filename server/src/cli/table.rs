@@ -53,7 +53,7 @@ pub(crate) fn fitted(mut table: Table, optional: &[&str]) -> String {
     }
 }
 
-pub(super) fn constrain(table: &mut Table, column: usize, constraint: ColumnConstraint) {
+fn constrain(table: &mut Table, column: usize, constraint: ColumnConstraint) {
     let column = table.column_mut(column).expect("the header has the column");
     column.set_constraint(constraint);
 }

@@ -2,28 +2,29 @@
 
 use std::time::Duration;
 
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, FromArgMatches};
 use multiraft_proto::node::MemberConfig;
 use multiraft_proto::node::member_config::Role;
 use multiraft_server_client::GroupRef;
 use multiraft_server_client::address::parse_member;
 
+use super::group::GroupSubcommand;
+use super::output::json_line;
+use super::tree::Tree;
 use super::*;
 
-fn parse(line: &str) -> Result<Cli, clap::Error> {
-    Cli::try_parse_from(line.split_whitespace())
+fn parse(line: &str) -> Result<Tree, clap::Error> {
+    let matches = tree::command().try_get_matches_from(line.split_whitespace())?;
+    Tree::from_arg_matches(&matches)
 }
 
-fn parse_client(line: &str) -> ClientCommand {
-    match parse(line).unwrap().command {
-        Command::Client(command) => command,
-        other => panic!("no client verb: {other:?}"),
-    }
+async fn run(line: &str) -> Result<(), Failure> {
+    Box::pin(parse(line).unwrap().run()).await
 }
 
 #[test]
 fn no_help_text_has_words_that_only_the_code_uses() {
-    let mut commands = vec![super::tree::with_aliases()];
+    let mut commands = vec![tree::command()];
     while let Some(mut command) = commands.pop() {
         commands.extend(command.get_subcommands().cloned());
         let help = command.render_long_help().to_string();
@@ -34,12 +35,12 @@ fn no_help_text_has_words_that_only_the_code_uses() {
 }
 
 #[test]
-fn no_help_text_names_a_release_by_its_commit_or_not_at_all() {
-    let mut commands = vec![tree::with_aliases()];
+fn no_help_text_names_an_earlier_release() {
+    let mut commands = vec![tree::command()];
     while let Some(command) = commands.pop() {
         commands.extend(command.get_subcommands().cloned());
         let help = command.term_width(0).render_long_help().to_string();
-        for words in ["release 09a7341", "back to an earlier release"] {
+        for words in ["release 0", "earlier release", "older release"] {
             assert!(!help.to_lowercase().contains(words), "{help}");
         }
     }
@@ -47,8 +48,7 @@ fn no_help_text_names_a_release_by_its_commit_or_not_at_all() {
 
 #[test]
 fn the_command_line_is_consistent() {
-    Cli::command().debug_assert();
-    tree::with_aliases().debug_assert();
+    tree::command().debug_assert();
 }
 
 #[test]
@@ -73,15 +73,43 @@ fn every_verb_and_flag_is_explained_in_sentences() {
             check(subcommand);
         }
     }
-    check(&Cli::command());
-    check(&tree::Tree::command());
+    check(&Tree::command());
+}
+
+/// The parser of a new list flag has to trim its items, or be of a type that is trimmed for it.
+#[test]
+fn every_list_takes_spaces_around_its_items() {
+    fn check(command: &clap::Command) {
+        for flag in command
+            .get_arguments()
+            .filter(|flag| flag.get_value_delimiter().is_some())
+        {
+            let parser = clap::Arg::new("item").value_parser(flag.get_value_parser().clone());
+            let alone = clap::Command::new("list").arg(parser);
+            let takes = |item: &str| alone.clone().try_get_matches_from(["list", item]).is_ok();
+            let choice = flag
+                .get_possible_values()
+                .first()
+                .map(|choice| choice.get_name().to_owned());
+            let mut items = ["1", "a=1", "h:1"].into_iter().chain(choice.as_deref());
+            let item = items.find(|item| takes(item)).unwrap();
+            assert!(
+                takes(&format!(" {item} ")),
+                "{} {}",
+                command.get_name(),
+                flag.get_id()
+            );
+        }
+        command.get_subcommands().for_each(check);
+    }
+    check(&Tree::command());
 }
 
 #[test]
 fn members_are_read_with_and_without_a_role() {
     let line = "multiraft group create 1 --member 1=127.0.0.1:5000 \
         --member 2=[::1]:5001:witness --member 3=h:65535:observer";
-    let ClientCommand::Group(GroupCommand::Create(args)) = parse_client(line) else {
+    let Tree::Group(GroupSubcommand::Create(args)) = parse(line).unwrap() else {
         panic!("not create")
     };
     let member = |node_id, host: &str, port, role: Role| MemberConfig {
@@ -109,7 +137,7 @@ fn roles_have_the_names_of_the_manual_and_of_the_api() {
         ("observer", Role::Observer),
     ] {
         let line = format!("multiraft group add 1 --new h:1 --role {word}");
-        let ClientCommand::Group(GroupCommand::Add(args)) = parse_client(&line) else {
+        let Tree::Group(GroupSubcommand::Add(args)) = parse(&line).unwrap() else {
             panic!("not add")
         };
         let member = parse_member(&format!("1=h:1:{word}")).unwrap();
@@ -119,7 +147,7 @@ fn roles_have_the_names_of_the_manual_and_of_the_api() {
 
 #[test]
 fn each_node_verb_takes_its_node_in_both_forms() {
-    let program = tree::with_aliases();
+    let program = tree::command();
     let subcommands = program.find_subcommand("node").unwrap().get_subcommands();
     for subcommand in subcommands.filter(|subcommand| subcommand.get_name() != "list") {
         for words in [&["verb", "2"][..], &["verb", "--node", "2"]] {
@@ -132,7 +160,7 @@ fn each_node_verb_takes_its_node_in_both_forms() {
 /// Packaging scripts take the second word as the release.
 #[test]
 fn the_version_has_the_release_and_at_most_a_commit() {
-    let line = tree::with_aliases().render_version();
+    let line = tree::command().render_version();
     let release = concat!("multiraft ", env!("CARGO_PKG_VERSION"));
     let commit = line.trim_end().strip_prefix(release).unwrap();
     assert!(
@@ -177,7 +205,7 @@ fn wrong_values_are_refused_with_code_2() {
 #[test]
 fn endpoints_and_timeout_are_read() {
     let line = "multiraft group status --endpoint a:1,b:2 --timeout 250ms 3 orders --json";
-    let ClientCommand::Group(GroupCommand::Status(args)) = parse_client(line) else {
+    let Tree::Group(GroupSubcommand::Status(args)) = parse(line).unwrap() else {
         panic!("not status")
     };
     assert_eq!(args.connection.endpoint, ["a:1", "b:2"]);
@@ -212,7 +240,7 @@ async fn verbs_about_one_node_do_not_choose_one_of_several() {
         "node drain",
     ] {
         let line = format!("multiraft {subcommand} --endpoint 127.0.0.1:1,127.0.0.1:2");
-        let failure = run_client(parse_client(&line)).await.unwrap_err();
+        let failure = run(&line).await.unwrap_err();
         assert!(failure.to_string().contains("--node ID"), "{failure}");
         assert_eq!(failure.exit_code(), 2, "{line}");
     }
@@ -220,7 +248,7 @@ async fn verbs_about_one_node_do_not_choose_one_of_several() {
 
 #[test]
 fn dev_never_works_in_the_directory_of_a_server() {
-    let command = Cli::command();
+    let command = Tree::command();
     let dev = command.find_subcommand("dev").unwrap();
     for argument in dev.get_arguments() {
         assert_ne!(argument.get_env(), Some("MULTIRAFT_DATA_DIR".as_ref()));
@@ -236,7 +264,7 @@ async fn a_node_that_is_not_there_is_said_with_what_to_do() {
         .unwrap()
         .port();
     let line = format!("multiraft kv get a --endpoint 127.0.0.1:{port}");
-    let failure = run_client(parse_client(&line)).await.unwrap_err();
+    let failure = run(&line).await.unwrap_err();
     assert!(
         failure
             .to_string()

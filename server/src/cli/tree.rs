@@ -8,7 +8,6 @@ use multiraft_server_service::config::Given;
 use multiraft_server_service::config::spelling::with_usual_spellings;
 use tracing::level_filters::LevelFilter;
 
-use super::aliases::Alias;
 use super::backup::BackupSubcommand;
 use super::cluster::{ClusterSubcommand, top};
 use super::documentation::Documentation;
@@ -17,11 +16,11 @@ use super::group::GroupSubcommand;
 use super::node::NodeSubcommand;
 use super::store::StoreCommand;
 use super::{
-    CertsSubcommand, DevArgs, Failure, KvCommand, LogArgs, TopArgs, config, start_logging,
+    CertsSubcommand, ConnectionArgs, DevArgs, Failure, KvCommand, LogArgs, TopArgs, config,
+    start_logging,
 };
-use crate::bench::BenchSubcommand;
 use crate::drop_in::EtcdArgs;
-use crate::{VERSION, dev, log_tool, serve};
+use crate::{VERSION, bench, dev, log_tool, serve};
 
 // The variants are in the order of an operator's tasks: run, use, operate, repair and measure.
 /// A storage node for thousands of Raft groups over one shared log.
@@ -83,14 +82,14 @@ pub(super) enum Tree {
     Store(StoreCommand),
     /// Measure fsync batching, any etcd endpoint, the engine or the log.
     #[command(subcommand)]
-    Bench(BenchSubcommand),
+    Bench(multiraft_server_bench::Command<ConnectionArgs>),
     #[command(flatten)]
     Documentation(Documentation),
 }
 
 /// The subcommands of `multiraft config`.
 #[derive(Debug, Subcommand)]
-pub enum ConfigCommand {
+pub(super) enum ConfigCommand {
     /// Validate and print the effective settings of `serve`.
     ///
     /// The output is a configuration file with the settings that `serve` would use with the same flags. A comment
@@ -99,7 +98,7 @@ pub enum ConfigCommand {
 }
 
 impl Tree {
-    async fn run(self) -> Result<(), Failure> {
+    pub(super) async fn run(self) -> Result<(), Failure> {
         match self {
             Self::Dev(args) => {
                 let default_audit_level = LevelFilter::OFF;
@@ -118,32 +117,19 @@ impl Tree {
             Self::Certs(subcommand) => subcommand.run(),
             Self::Log(args) => log_tool::run(args),
             Self::Store(subcommand) => subcommand.run(),
-            Self::Bench(subcommand) => subcommand.run().await,
+            Self::Bench(subcommand) => bench::run(subcommand).await,
             Self::Documentation(subcommand) => subcommand.run(Self::command()),
         }
     }
 }
 
-/// Returns the complete command line. It adds etcdctl's spellings of flags, and the hidden aliases, which are the subcommands of
-/// earlier releases. `with_usual_spellings` gives the aliases the same flag syntax as the other subcommands.
-///
-/// The aliases are not part of [`Tree`], because completion scripts would offer them although they are hidden.
-pub(crate) fn with_aliases() -> clap::Command {
-    let aliases = with_usual_spellings(Alias::augment_subcommands(clap::Command::new("aliases")));
-    let aliases = aliases.get_subcommands().cloned();
-    let aliases = aliases.map(|alias| alias.hide(true).after_long_help(None));
-    with_etcdctl_spellings(Tree::command().subcommands(aliases))
+/// Returns the complete command line, which also has etcdctl's spellings of flags.
+pub(crate) fn command() -> clap::Command {
+    with_etcdctl_spellings(Tree::command())
 }
 
-/// Runs a command line that [`with_aliases`] has accepted.
+/// Runs a command line that [`command`] has accepted.
 pub(crate) async fn run(matches: &ArgMatches) -> Result<(), Failure> {
-    if matches.subcommand_name().is_some_and(Alias::has_subcommand) {
-        parse_matches::<Alias>(matches).run().await
-    } else {
-        parse_matches::<Tree>(matches).run().await
-    }
-}
-
-fn parse_matches<T: FromArgMatches>(matches: &ArgMatches) -> T {
-    T::from_arg_matches(matches).unwrap_or_else(|error| error.exit())
+    let tree = Tree::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
+    tree.run().await
 }

@@ -29,6 +29,7 @@ use std::path::Path;
 use clap::Args;
 use multiraft_logdb::Identity;
 use multiraft_server_service::api::etcd::ETCD_VERSION;
+use multiraft_server_service::config::Mode;
 use multiraft_server_service::error::{BackendError, has_cause};
 use multiraft_server_service::node::Node;
 use sd_notify::NotifyState;
@@ -247,12 +248,11 @@ async fn start_node(
     };
     let mut config = setup.config.clone();
     (config.cluster_id, config.node) = (identity.cluster_id, identity.node);
-    let mut tuning = setup.tuning.clone();
-    if let Some(member) = &mut tuning.etcd {
+    if let Mode::EtcdMember(member) = &mut config.mode {
         // With `--force-new-cluster`, no peer may connect before the other members have been removed.
         member.peer_ports.starts_isolated = setup.forces_new_cluster && start_plan.is_none();
     }
-    let node = Node::start_tuned(&config, tuning).await;
+    let node = Node::start(&config).await;
     let node = node.map_err(|error| refused(translate::describe_with_etcd_flags(&error)))?;
     // Placeholders at the paths of etcd's files tell start scripts that the member has data, and keep etcd from starting here.
     if let Err(error) = setup.data_dir.write_placeholders() {

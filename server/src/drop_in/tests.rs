@@ -46,10 +46,10 @@ fn flags_override_variables_in_any_of_gos_spellings() {
     let setup = Setup::of(&flags).expect("it is valid");
     assert_eq!(setup.config.data_dir, Path::new("b.etcd/member"));
     assert_eq!(
-        (setup.tuning.max_txn_ops, setup.config.quotas.bytes.all),
+        (setup.config.max_txn_ops, setup.config.quotas.bytes.all),
         (7, 0)
     );
-    assert_eq!(setup.tuning.watch_progress_interval, Duration::from_secs(5));
+    assert_eq!(setup.config.watch_progress_interval, Duration::from_secs(5));
     assert_eq!(
         (
             setup.config.api_port,
@@ -72,7 +72,7 @@ fn a_file_replaces_flags_and_has_its_own_spellings() {
     );
     let setup = Setup::of(&flags).expect("it is valid");
     assert_eq!(
-        (&*setup.member().name, setup.tuning.max_txn_ops),
+        (&*setup.member().name, setup.config.max_txn_ops),
         ("f", 128)
     );
     assert_eq!(
@@ -248,5 +248,5 @@ fn fields_of_older_releases_keep_their_meaning() {
     let setup = Setup::of(&of_file(text, "").expect("it is valid")).expect("it is valid");
     assert_eq!(setup.config.compaction_retain_entries, 7);
     assert_eq!(setup.config.corrupt_check_time, Duration::from_secs(60));
-    assert_eq!(setup.tuning.watch_progress_interval, Duration::from_secs(5));
+    assert_eq!(setup.config.watch_progress_interval, Duration::from_secs(5));
 }

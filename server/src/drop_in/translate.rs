@@ -14,7 +14,7 @@ use multiraft_kv::auth::password::MAX_COST as MAX_SUPPORTED_COST;
 use multiraft_kv::check::MAX_LARGE_REQUEST_BYTES;
 use multiraft_server_service::config::args::{CompactionMode, HistoryArgs};
 use multiraft_server_service::config::values::{parse_duration, parse_period};
-use multiraft_server_service::config::{Config, EtcdMember, Given, Roles, TlsPolicy, Tuning};
+use multiraft_server_service::config::{Config, EtcdMember, Given, Mode, Roles, TlsPolicy};
 use multiraft_server_service::node::NodeError;
 
 use super::auto_tls::SelfSigned;
@@ -33,8 +33,6 @@ const MAX_DEFINED_COST: u32 = 31;
 #[derive(Debug)]
 pub(super) struct Setup {
     pub config: Config,
-    /// The node's additional settings, which are not part of `Config`.
-    pub tuning: Tuning,
     pub logging: Logging,
     /// etcd's `--data-dir`. The node's own data directory, `config.data_dir`, is normally its subdirectory `member`.
     pub data_dir: DataDir,
@@ -74,7 +72,6 @@ impl Setup {
         let peer_urls = urls_or_localhost(flags, "listen-peer-urls", PEER_PORT)?;
         let mut setup = Self {
             config,
-            tuning: Tuning::default(),
             logging: Logging::of(flags)?,
             data_dir,
             forces_new_cluster: flags.switch("force-new-cluster")?,
@@ -91,14 +88,14 @@ impl Setup {
         (member.tls, member.token_life) = (tls_policy(flags)?, token_ttl(flags)?);
         member.password_cost = password_cost(flags)?;
         member.refuses_passwords = refuses_passwords(flags);
-        setup.tuning.etcd = Some(member);
+        setup.config.mode = Mode::EtcdMember(Box::new(member));
         setup.config.validate().map_err(|error| error.to_string())?;
         Ok(setup)
     }
 
     /// Returns the settings that only an etcd member has.
     pub(super) fn member(&self) -> &EtcdMember {
-        self.tuning.etcd.as_ref().expect("`of` has set it")
+        self.config.mode.member().expect("`of` has set it")
     }
 
     /// Applies the flags that are shared with `serve`. The parser of `serve` reads them, so both modes accept the same values.
@@ -132,7 +129,6 @@ impl Setup {
         let given = given.map_err(|error| first_line(error.to_string()))?;
         // `given` holds the parsed flags, and `load` turns them into settings.
         let serve = given.load().map_err(|error| error.to_string())?;
-        self.tuning = serve.tuning;
         self.config = Config {
             limits: serve.config.limits,
             quotas: serve.config.quotas,
@@ -143,13 +139,18 @@ impl Setup {
             entry_compression: serve.config.entry_compression,
             snapshot_bytes: serve.config.snapshot_bytes,
             snapshot_rate: serve.config.snapshot_rate,
+            given_budgets: serve.config.given_budgets,
+            max_streams: serve.config.max_streams,
+            memory: serve.config.memory,
+            memory_limit: serve.config.memory_limit,
+            scrub_interval: serve.config.scrub_interval,
             ..self.config.clone()
         };
         Ok(())
     }
 
     fn set_limits(&mut self, flags: &Flags) -> Result<(), String> {
-        let (config, tuning) = (&mut self.config, &mut self.tuning);
+        let config = &mut self.config;
         if let Some(quota) = flags.number("quota-backend-bytes", i64::MAX)? {
             config.quotas.bytes.all = quota.try_into().unwrap_or(0); // a negative quota becomes 0, which means no limit
         }
@@ -166,15 +167,15 @@ impl Setup {
             flags.number("max-concurrent-streams", u32::MAX)?,
         );
         override_if_given(
-            &mut tuning.max_txn_ops,
+            &mut config.max_txn_ops,
             flags.number("max-txn-ops", usize::MAX)?,
         );
         override_if_given(
-            &mut tuning.max_request_bytes,
+            &mut config.max_request_bytes,
             flags.number("max-request-bytes", usize::MAX)?,
         );
-        if tuning.max_request_bytes > MAX_LARGE_REQUEST_BYTES {
-            tuning.max_request_bytes = MAX_LARGE_REQUEST_BYTES;
+        if config.max_request_bytes > MAX_LARGE_REQUEST_BYTES {
+            config.max_request_bytes = MAX_LARGE_REQUEST_BYTES;
             self.warnings.push(format!(
                 "--max-request-bytes is lowered to its maximum, {MAX_LARGE_REQUEST_BYTES}"
             ));
@@ -202,7 +203,7 @@ impl Setup {
             flags.duration("warning-unary-request-duration")?,
         );
         override_if_given(
-            &mut self.tuning.watch_progress_interval,
+            &mut config.watch_progress_interval,
             flags.duration("watch-progress-notify-interval")?,
         );
         let mode = flags.read("auto-compaction-mode", |text| {

@@ -41,15 +41,14 @@ fn only_connection_flags_are_below_their_heading() {
 }
 
 #[test]
-fn bash_completes_subcommands_and_flags_but_no_aliases() {
+fn bash_completes_subcommands_and_flags() {
     let script = r#"eval "$("$0" completions bash)"
         COMP_WORDS=(multiraft "$@") COMP_CWORD=$#
         _multiraft multiraft "${COMP_WORDS[$#]}" "${COMP_WORDS[$# - 1]}"
         echo "${COMPREPLY[*]}""#;
     for (typed, want) in [
         ("gr", "group"),
-        ("comp", "completions"), // not the alias `compact`
-        ("boot", ""),
+        ("comp", "completions"),
         ("serve --data", "--data-dir"),
         ("serve --log-format j", "json"),
         ("group import --bump", "--bump-revision"),

@@ -7,7 +7,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use multiraft_server::etcd::BackendError;
+use multiraft_server_service::error::BackendError;
 use multiraft_tests_harness::free_ports;
 use tokio::net::TcpListener;
 use tonic::body::Body;

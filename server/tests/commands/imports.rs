@@ -19,7 +19,7 @@ use crate::support::load::put_soon;
 use crate::support::{Cluster, Process, all};
 
 /// Written by `multiraft export` of commit ef8e1ed: 10 keys at revision 11.
-pub const LEGACY: &str = concat!(
+const LEGACY: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/tests/fixtures/ef8e1ed-group.backup"
 );

@@ -4,10 +4,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use clap::{CommandFactory, Parser};
-use multiraft_server::cli::{Cli, Command as Verb, ConfigCommand};
-use multiraft_server::config::Config;
-use multiraft_server::etcd::auto_compaction::Retention;
+use clap::Parser;
+use multiraft_server_service::config::{Config, Given, Retention};
 use multiraft_tests_harness::Signal;
 
 use crate::support::Cluster;
@@ -29,13 +27,16 @@ fn print(flags: &[&str], variables: &[(&str, &str)]) -> Result<String, String> {
     Ok(lines.collect::<Vec<_>>().join("\n"))
 }
 
+/// The flags of `serve`.
+#[derive(Parser)]
+struct Serve {
+    #[command(flatten)]
+    given: Given,
+}
+
 fn load(flags: &[&str]) -> Config {
-    let line = [&["multiraft", "config", "print", "--node=1"], flags].concat();
-    let Verb::Config(ConfigCommand::Print(given)) = Cli::try_parse_from(line).unwrap().command
-    else {
-        panic!("another command");
-    };
-    given.load().unwrap().config
+    let serve = Serve::try_parse_from([&["serve", "--node=1"], flags].concat());
+    serve.unwrap().given.load().unwrap().config
 }
 
 fn config_flag(dir: &Path, name: &str, bytes: impl AsRef<[u8]>) -> String {
@@ -213,35 +214,6 @@ fn a_file_is_read_as_editors_and_shells_save_it() {
         let error = print(&[&config_flag(dir.path(), name, bytes)], &[]).unwrap_err();
         assert!(error.contains(cause), "{error}");
     }
-}
-
-/// The parser of a new list flag has to trim its items, or be of a type that is trimmed for it.
-#[test]
-fn every_list_takes_spaces_around_its_items() {
-    fn check(command: &clap::Command) {
-        for flag in command
-            .get_arguments()
-            .filter(|flag| flag.get_value_delimiter().is_some())
-        {
-            let parser = clap::Arg::new("item").value_parser(flag.get_value_parser().clone());
-            let alone = clap::Command::new("list").arg(parser);
-            let takes = |item: &str| alone.clone().try_get_matches_from(["list", item]).is_ok();
-            let choice = flag
-                .get_possible_values()
-                .first()
-                .map(|choice| choice.get_name().to_owned());
-            let mut items = ["1", "a=1"].into_iter().chain(choice.as_deref());
-            let item = items.find(|item| takes(item)).unwrap();
-            assert!(
-                takes(&format!(" {item} ")),
-                "{} {}",
-                command.get_name(),
-                flag.get_id()
-            );
-        }
-        command.get_subcommands().for_each(check);
-    }
-    check(&Cli::command());
 }
 
 #[tokio::test]

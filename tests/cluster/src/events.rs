@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{Event, WatchRequest};
-use multiraft_server::cli::describe;
+use multiraft_server_client::event::describe;
 use tokio::task::JoinSet;
 
 use super::Cluster;

@@ -3,7 +3,7 @@
 use std::sync::OnceLock;
 
 use clap::Parser;
-use multiraft_server::config::Given;
+use multiraft_server_service::config::Given;
 
 #[derive(Parser)]
 struct Line {

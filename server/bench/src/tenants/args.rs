@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum, value_parser};
 use multiraft_server_client::Options;
 
-use crate::internal::Error;
+use crate::Error;
 
 /// The ways to isolate tenants from each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

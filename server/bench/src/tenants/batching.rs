@@ -15,8 +15,8 @@ use crate::measure::count_f64;
 pub(super) struct LogCounters(BTreeMap<u32, (u64, u64)>);
 
 impl LogCounters {
-    /// Reads the counters of all nodes. The result is empty for etcd servers, for nodes whose release lacks these counters, and
-    /// for a client that is not permitted to read a node's status.
+    /// Reads the counters of all nodes. The result is empty for etcd servers, and for a client that is not permitted to
+    /// read a node's status.
     pub async fn read(options: &Options) -> Self {
         let (nodes, _) = all_statuses(WHAT, &options.quiet())
             .await

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::report::Report;
-use crate::internal::Error;
+use crate::Error;
 
 /// The search ends when `Search::exceeded_at` is above the capacity by at most the capacity divided by this number, or by 1.
 const TOLERANCE_DIVISOR: u32 = 16;

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tonic::Code;
 
 use super::{TenantsArgs, WHAT, progress};
-use crate::internal::Error;
+use crate::Error;
 
 /// Upper bound for the groups that one request creates.
 const MAX_GROUPS_PER_REQUEST: usize = 500;

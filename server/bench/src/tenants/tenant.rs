@@ -23,7 +23,7 @@ use tonic::{Request, Status};
 use super::WHAT;
 use super::args::{Isolation, TenantsArgs};
 use super::report::Tally;
-use crate::internal::Error;
+use crate::Error;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Upper bounds for the objects and the bytes in one transaction of the initial load.

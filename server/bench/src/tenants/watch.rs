@@ -18,7 +18,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Status, Streaming};
 
 use super::tenant::Tenant;
-use crate::internal::Error;
+use crate::Error;
 
 const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
 

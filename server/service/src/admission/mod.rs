@@ -81,7 +81,7 @@ use self::connection::ConnectionBudgets;
 use self::growth::Growth;
 use self::responses::ResponseBudget;
 use crate::config::memory::MemoryShares;
-use crate::config::{ClientLimits, NodeSettings};
+use crate::config::{ClientLimits, Config};
 use crate::telemetry::cgroup::MemoryLimit;
 use crate::telemetry::counts::CountsByGroup;
 
@@ -108,7 +108,7 @@ pub(crate) const MAX_BACKUPS: usize = 16;
 #[derive(Debug)]
 pub(crate) struct Admission {
     pub limits: ClientLimits,
-    pub settings: Arc<NodeSettings>,
+    pub config: Arc<Config>,
     /// The budgets for open calls and request bytes, by client address.
     pub connections: Arc<ConnectionBudgets>,
     /// The call counters of each group.
@@ -136,18 +136,18 @@ pub(crate) struct NestedLimit {
 }
 
 impl Admission {
-    pub fn new(limits: &ClientLimits, settings: Arc<NodeSettings>) -> Arc<Self> {
+    pub fn new(limits: &ClientLimits, config: Arc<Config>) -> Arc<Self> {
         let cores = available_parallelism().map_or(1, usize::from);
-        let system_memory = MemoryLimit::read(settings.memory_limit).bytes;
-        let max_streams = settings.max_streams.unwrap_or_else(|| {
-            let memory = settings.memory.or(system_memory);
+        let system_memory = MemoryLimit::read(config.memory_limit).bytes;
+        let max_streams = config.max_streams.unwrap_or_else(|| {
+            let memory = config.memory.or(system_memory);
             let streams_by_memory = memory.unwrap_or(0) / MEMORY_PER_STREAM;
             limits
                 .calls
                 .max(usize::try_from(streams_by_memory).unwrap_or(usize::MAX))
         });
         // The division of the node's memory among its budgets.
-        let shares = MemoryShares::of(&settings, system_memory);
+        let shares = MemoryShares::of(&config, system_memory);
         let responses = ResponseBudget::new(limits.answer_bytes);
         // The shares are valid only for the client limits that were computed with them. A running node passes those limits, but a
         // `groups::Gate` that is built without a node may pass others.
@@ -162,9 +162,9 @@ impl Admission {
                 limits.calls,
                 max_streams,
                 limits.request_bytes,
-                settings.message_bytes(),
+                config.message_bytes(),
             ),
-            settings,
+            config,
             counts: CountsByGroup::default(),
             tenants: Arc::new(Tenants::new(limits.request_bytes)),
             audited_calls: ConcurrencyLimit::new(MAX_AUDITED_CALLS),

@@ -66,7 +66,7 @@ pub(crate) fn serve(
     let health_and_metrics_routes = health::router(node.gate.clone(), Arc::clone(metrics));
     // `node.gate` is the entry point through which all services reach the groups.
     let kv_service = KvServer::new(KvService::new(node.gate.clone()))
-        .max_decoding_message_size(node.gate.settings().message_bytes());
+        .max_decoding_message_size(node.gate.config().message_bytes());
     // The guard authorizes and audits each request before it reaches a service.
     let guard_layer = middleware::from_fn_with_state(node.gate.clone(), guard::guard);
     let grpc_routes = services(Arc::clone(operations), health_service)?

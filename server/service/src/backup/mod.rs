@@ -49,7 +49,7 @@ use self::feed::Feed;
 use self::records::RecordsFeed;
 pub(crate) use self::shipping::Shipping;
 pub(crate) use self::status::register;
-use crate::config::{BackupSettings, NodeSettings};
+use crate::config::{BackupSettings, Config};
 use crate::groups::{Backend, NodeParts};
 
 /// The maximum number of concurrent uploads. Each holds one part of its object in memory.
@@ -128,9 +128,9 @@ pub(crate) struct Shipper {
 /// Opens the node's bucket, if it has one. No request is sent, so an outage does not prevent the node's start.
 ///
 /// Dropping the returned `Closer` cancels all calls to the bucket.
-pub(crate) fn open(settings: &NodeSettings) -> Result<Option<(Arc<Bucket>, Closer)>, String> {
+pub(crate) fn open(config: &Config) -> Result<Option<(Arc<Bucket>, Closer)>, String> {
     let open = |backup: &BackupSettings| Bucket::open(&backup.access, Retries::Node);
-    let opened = settings.backup.as_ref().map(open).transpose();
+    let opened = config.backup.as_ref().map(open).transpose();
     opened.map_err(|error| error.to_string())
 }
 

@@ -311,7 +311,7 @@ impl Agent {
         mut adopt_request: AdoptRequest,
     ) -> Result<Option<AdoptResponse>, Status> {
         // The nodes in `--join` are checked too. If they have a directory, this node must not create a second one.
-        let join = self.node.gate.settings().join.iter();
+        let join = self.node.gate.config().join.iter();
         adopt_request
             .raft_addresses
             .extend(join.map(ToString::to_string));

@@ -15,9 +15,9 @@ use multiraft_engine::traits::PeerAddress;
 use multiraft_proto::cluster::join_question::Question;
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{AdoptRequest, JoinAnswer, JoinQuestion};
+use multiraft_transport::Error;
 use multiraft_transport::credentials::SEAT_STRIDE;
 use multiraft_transport::inquiry::inquire_at;
-use multiraft_transport::{Config, Error};
 use prost::Message;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
@@ -25,7 +25,7 @@ use tonic::{Code, Status};
 
 use super::Agent;
 use super::adoption::with_missing_addresses;
-use crate::config::NodeSettings;
+use crate::config::Config;
 
 /// How long the nodes may take to respond. They may themselves have to wait for the directory's leader.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -40,9 +40,9 @@ pub(crate) fn is_final(status: &Status) -> bool {
 }
 
 /// Returns the addresses of `--join`, followed by those to which `--join-any` currently resolves.
-pub(crate) async fn contacts(settings: &NodeSettings) -> Vec<PeerAddress> {
-    let mut addresses = settings.join.clone();
-    if let Some(PeerAddress { host, port }) = &settings.join_any
+pub(crate) async fn contacts(config: &Config) -> Vec<PeerAddress> {
+    let mut addresses = config.join.clone();
+    if let Some(PeerAddress { host, port }) = &config.join_any
         && let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup_host((&**host, *port))).await
     {
         addresses.extend(found.map(|resolved| PeerAddress {
@@ -56,7 +56,7 @@ pub(crate) async fn contacts(settings: &NodeSettings) -> Vec<PeerAddress> {
 /// Sends a join request (`Question`) to all these addresses, and returns the first successful response.
 /// Among failures, a permanent refusal takes precedence.
 async fn ask_all(
-    transport_config: &Config,
+    transport_config: &multiraft_transport::Config,
     addresses: &[PeerAddress],
     question: Question,
 ) -> Result<JoinAnswer, Status> {
@@ -114,13 +114,16 @@ async fn ask_all(
     Err(failure.unwrap_or_else(|| Status::invalid_argument("--join names no node")))
 }
 
-/// Asks the cluster for an unused node id for this machine's empty disk. The machine has no id yet, so `config.node` holds the
-/// number of its seat.
-pub(crate) async fn id_for_seat(config: &Config, settings: &NodeSettings) -> Result<u32, Status> {
+/// Asks the cluster for an unused node id for this machine's empty disk. The machine has no id yet, so `transport_config.node`
+/// holds the number of its seat.
+pub(crate) async fn id_for_seat(
+    transport_config: &multiraft_transport::Config,
+    config: &Config,
+) -> Result<u32, Status> {
     let response = ask_all(
-        config,
-        &contacts(settings).await,
-        Question::Seat(config.node.get()),
+        transport_config,
+        &contacts(config).await,
+        Question::Seat(transport_config.node.get()),
     )
     .await?;
     Ok(response.node_id)
@@ -138,7 +141,7 @@ fn local_ip_towards(peer: &PeerAddress) -> Option<String> {
 impl Agent {
     /// Whether the node has `--join` and is not enrolled yet. Such a node accepts no new groups.
     pub fn is_joining(&self) -> bool {
-        !self.node.gate.settings().join.is_empty() && !self.is_enrolled()
+        !self.node.gate.config().join.is_empty() && !self.is_enrolled()
     }
 
     /// Makes one attempt to enrol. A node that already has groups requests an adoption instead, which enrols it together with the
@@ -146,7 +149,7 @@ impl Agent {
     pub async fn try_to_join(&self) -> Result<(), Status> {
         let (config, addresses) = (
             self.node.transport.config(),
-            &contacts(self.node.gate.settings()).await,
+            &contacts(self.node.gate.config()).await,
         );
         let peers = addresses.clone();
         let local_ip =

@@ -188,7 +188,7 @@ impl Agent {
             incarnation: about.incarnation,
             raft_address: dialable(&about.raft_address),
             api_address: about.api_address.clone(),
-            zone: self.node.gate.settings().zone.clone(),
+            zone: self.node.gate.config().zone.clone(),
             records_version: RECORDS_VERSION,
             ..NodeRecord::default()
         }

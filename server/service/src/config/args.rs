@@ -6,15 +6,19 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use clap::{Args, ValueEnum};
 use multiraft_logdb::{Compression, DEFAULT_SPARES};
+use multiraft_server_client::GroupRef;
 use multiraft_server_client::address::parse_host;
 
+use super::Retention;
+use super::backup_args::BackupArgs;
+use super::cluster_args::ClusterArgs;
 use super::limit_args::LimitArgs;
 use super::tls_args::{PeerArgs, TlsArgs};
 use super::values::{
-    parse_duration, parse_election_timeout, parse_listen_host, parse_period, parse_url,
+    parse_default_group, parse_duration, parse_election_timeout, parse_listen_host, parse_period,
+    parse_url,
 };
-use super::{DefaultGroup, Retention};
-use crate::config::{API_PORT, CLUSTER_ID, DEFAULT_GROUP, GROUP_DOMAIN, HOST, RAFT_PORT};
+use crate::config::{API_PORT, CLUSTER_ID, GROUP_DOMAIN, HOST, RAFT_PORT};
 
 /// The headings of the help. Each flag sets its own heading, because the fields are ordered for `config print`, not for the help.
 pub(super) mod heading {
@@ -45,7 +49,7 @@ pub(super) mod heading {
     multiraft serve --node 2 --api-host 0.0.0.0 --insecure-clients\n  \
     multiraft serve --node 3 --config multiraft.json"
 )]
-pub struct ServeArgs {
+pub(super) struct ServeArgs {
     /// The id of this node, from 1.
     ///
     /// Each node of a cluster needs a unique id.
@@ -120,10 +124,11 @@ pub struct ServeArgs {
     /// The group for key-value requests that select none: an id, a name, or `none`.
     ///
     /// With `none`, such requests are rejected.
-    #[arg(long, env = "MULTIRAFT_DEFAULT_GROUP", value_name = "GROUP", default_value_t = DEFAULT_GROUP,
-        value_parser = DefaultGroup::parse_id,
+    #[arg(long, env = "MULTIRAFT_DEFAULT_GROUP", value_name = "GROUP", default_value = "1",
+        value_parser = parse_default_group,
         help_heading = heading::ROUTING)]
-    pub default_group: u32,
+    // With the type's full path, clap takes `None` for a value of the parser, and not for an absent flag.
+    pub default_group: std::option::Option<GroupRef>,
     /// The domains whose host names select groups, separated by commas.
     ///
     /// With the default, orders.localhost selects the group named orders.
@@ -198,6 +203,12 @@ pub struct ServeArgs {
     /// Log messages.
     #[command(flatten)]
     pub logging: LoggingArgs,
+    /// Joining a cluster.
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
+    /// The continuous backup.
+    #[command(flatten)]
+    pub backup: BackupArgs,
 }
 
 /// History retention, with etcd's flags.

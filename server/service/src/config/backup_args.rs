@@ -10,7 +10,7 @@ use clap::{Args, Command};
 use multiraft_server_backup::bucket::Access;
 use multiraft_server_backup::retention::Keep;
 
-use super::settings::with_all_flags;
+use super::args::ServeArgs;
 use super::spelling::parse_switch;
 use super::values::parse_duration;
 use super::{ConfigError, file};
@@ -64,7 +64,7 @@ pub struct AccessArgs {
 impl AccessArgs {
     /// Reads the configuration file of `serve` at `path`, and uses its values for the flags that were not given.
     pub fn or_from(self, path: &Path) -> Result<Self, ConfigError> {
-        let command = with_all_flags(Command::new("multiraft serve"));
+        let command = ServeArgs::augment_args(Command::new("multiraft serve"));
         let mut fields = file::read(path, &command.get_arguments().collect::<Vec<_>>())?;
         let mut field = |name: &str| fields.remove(name)?.pop();
         let credentials_switch =

@@ -90,7 +90,6 @@ fn scalar_text(value: Value) -> Option<String> {
 }
 
 /// Decodes a text file as editors and shells save it: UTF-8 with or without a byte order mark, or UTF-16 with one.
-#[doc(hidden)]
 pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let (units, odd_byte) = bytes.as_chunks();

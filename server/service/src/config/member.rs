@@ -11,7 +11,6 @@ use multiraft_transport::{HostCheck, PeerCheck};
 /// Every request goes to [`Self::GROUP`]. The node's administration services are open to all clients while authentication is
 /// disabled in that group. With authentication enabled, they require a certificate for `root`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct EtcdMember {
     /// The member's name in the member list.
     pub name: String,
@@ -31,22 +30,16 @@ pub struct EtcdMember {
     /// The lifetime of an authentication token. `None` selects the default.
     pub token_life: Option<Duration>,
     /// Whether logins with a password are disabled. The member then neither issues nor accepts authentication tokens.
-    #[doc(hidden)]
     pub refuses_passwords: bool,
     /// The bcrypt cost of new password hashes. It applies only if it is above the default cost.
-    #[doc(hidden)]
     pub password_cost: u32,
     /// Whether the JSON gateway is disabled.
-    #[doc(hidden)]
     pub lacks_gateway: bool,
     /// The addresses of the API that serve neither gRPC nor the calls of the web console.
-    #[doc(hidden)]
     pub http_only: Vec<Listen>,
     /// The peer listeners, which replace the one in `Config`.
-    #[doc(hidden)]
     pub peer_ports: PeerPorts,
     /// The advertised peer URLs. If there are none, the address in the stored membership is used.
-    #[doc(hidden)]
     pub peer_urls: Vec<String>,
 }
 
@@ -68,7 +61,6 @@ pub struct Listen {
 
 /// Restrictions of TLS. The default has none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct TlsPolicy {
     /// Whether TLS 1.2 is disabled.
     pub refuses_tls12: bool,
@@ -77,6 +69,5 @@ pub struct TlsPolicy {
     /// The allowed cipher suites of TLS 1.2, by their IANA names. An empty list is no restriction.
     pub cipher_suites: Vec<String>,
     /// The common names and hosts that are allowed in a client's certificate.
-    #[doc(hidden)]
     pub clients: HostCheck,
 }

@@ -18,7 +18,7 @@
 //! The response buffer is also called the *main budget*. One response may take at most three quarters of it. A *large response* is a
 //! read's response that exceeds this limit. It needs a separate budget, which [`MemoryShares::large_response`] sizes.
 
-use super::{ClientLimits, NodeSettings};
+use super::{ClientLimits, Config};
 
 /// The minimum of `--memory`.
 pub(super) const MIN_BYTES: u64 = 128 << 20;
@@ -59,30 +59,25 @@ pub(crate) struct MemoryShares {
 
 impl MemoryShares {
     /// Returns the budgets of a node without indexes. `system_limit` is in bytes, and `None` if it is unknown.
-    pub fn of(settings: &NodeSettings, system_limit: Option<u64>) -> Self {
-        Self::with_indexes(settings, system_limit, 0)
+    pub fn of(config: &Config, system_limit: Option<u64>) -> Self {
+        Self::with_indexes(config, system_limit, 0)
     }
 
     /// Returns the budgets that remain while the indexes take `index_bytes`.
-    pub fn with_indexes(
-        settings: &NodeSettings,
-        system_limit: Option<u64>,
-        index_bytes: u64,
-    ) -> Self {
-        let config = &settings.config;
+    pub fn with_indexes(config: &Config, system_limit: Option<u64>, index_bytes: u64) -> Self {
         // The default is half of the system limit, or 4 GiB if that is unknown.
         let default_total = || system_limit.map_or(4 << 30, |limit| limit / 2);
-        let total = settings.memory.unwrap_or_else(default_total).max(MIN_BYTES);
+        let total = config.memory.unwrap_or_else(default_total).max(MIN_BYTES);
         let to_usize = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
         let system_bytes = system_limit.unwrap_or(u64::MAX);
         // A small buffer makes the node refuse requests. Without `--memory`, the buffers therefore share all unused memory.
         let unused = system_bytes.saturating_sub(BASE_BYTES + index_bytes);
         // Requests and proposals each get half as much as responses. A response takes twice its size while it is encoded.
-        let response_share = match settings.memory {
+        let response_share = match config.memory {
             Some(_) => total / 8,
             None => unused / 3,
         };
-        let is_given = |flag| settings.given_budgets.contains(&flag);
+        let is_given = |flag| config.given_budgets.contains(&flag);
         // A buffer keeps its `configured` size if its flag was set, or if that size is not the default. Otherwise the buffer gets
         // `share`, clamped between `MIN_BUFFER_BYTES` and `DEFAULT_BUFFER_BYTES`.
         let buffer_size = |flag, configured: u64, share: u64| match configured {
@@ -114,8 +109,7 @@ impl MemoryShares {
         //    allows. That response also reserves half of the main budget, because the memory does not suffice to fill both budgets.
         // 2. `can_use_unassigned` is true. A large response gets the unassigned memory.
         // 3. In all other cases there is no such budget.
-        let is_main_budget_reduced =
-            settings.memory.is_none() && answer_bytes < limits.answer_bytes;
+        let is_main_budget_reduced = config.memory.is_none() && answer_bytes < limits.answer_bytes;
         let (large_response, large_deposit) = if is_main_budget_reduced {
             let default_limit = DEFAULT_BUFFER_BYTES * 3 / 4;
             // `index_bytes` is subtracted a second time: a range read over many small keys needs working memory in proportion to the
@@ -157,11 +151,10 @@ mod tests {
     use multiraft_engine::types::NodeId;
 
     use super::*;
-    use crate::config::Config;
 
     #[test]
     fn default_budgets_shrink_as_the_indexes_grow() {
-        let settings = NodeSettings::default();
+        let config = Config::default();
         // `want` is the response budget in MiB, the request budget in MiB, and the number of calls.
         for (limit_mib, index_mib, want) in [
             (64, 0, (16, 16, 2048)),
@@ -171,8 +164,7 @@ mod tests {
             (2048, 256, (256, 256, 32_768)),
         ] {
             let limits =
-                MemoryShares::with_indexes(&settings, Some(limit_mib << 20), index_mib << 20)
-                    .clients;
+                MemoryShares::with_indexes(&config, Some(limit_mib << 20), index_mib << 20).clients;
             let found = (
                 limits.answer_bytes >> 20,
                 limits.request_bytes >> 20,
@@ -180,17 +172,14 @@ mod tests {
             );
             assert_eq!(found, want, "{limit_mib} MiB");
         }
-        assert_eq!(
-            MemoryShares::of(&settings, None).clients,
-            settings.config.limits
-        );
+        assert_eq!(MemoryShares::of(&config, None).clients, config.limits);
     }
 
     #[test]
     fn a_lowered_budget_leaves_room_for_one_large_response() {
         for (limit_mib, index_mib, want_mib) in [(256, 96, 0), (512, 0, 172), (768, 0, 192)] {
-            let settings = NodeSettings::default();
-            let all = MemoryShares::with_indexes(&settings, Some(limit_mib << 20), index_mib << 20);
+            let config = Config::default();
+            let all = MemoryShares::with_indexes(&config, Some(limit_mib << 20), index_mib << 20);
             assert_eq!(all.large_response >> 20, want_mib);
             let at_once = 2 * all.large_response + all.clients.answer_bytes - all.large_deposit;
             assert!(BASE_BYTES + at_once as u64 <= (limit_mib - index_mib) << 20);
@@ -202,9 +191,9 @@ mod tests {
         let mut config = Config::new(NodeId::new(1).expect("not zero"));
         let shares = |config: &Config, memory| {
             MemoryShares::of(
-                &NodeSettings {
+                &Config {
                     memory,
-                    ..config.into()
+                    ..config.clone()
                 },
                 Some(1 << 30),
             )

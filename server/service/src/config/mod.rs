@@ -3,10 +3,7 @@
 //!
 //! [`Given::load`] merges these sources. The `Config` that it returns has passed [`Config::validate`].
 //!
-//! A new field in `Config` or `ClientLimits` would break the released API, so `Tuning` holds the newer public settings. `Config` and
-//! `Tuning` are merged into the private `NodeSettings`, from which the node reads all its settings.
-//!
-//! A new setting needs a field in `NodeSettings`, a `#[doc(hidden)]` field in `Tuning`, and a flag in `config/cluster_args.rs`.
+//! A new setting needs a field in `Config`, a flag in one of the `args` modules, and a line in `Config::of`.
 
 pub mod args;
 mod backup_args;
@@ -18,7 +15,6 @@ mod log_filter;
 mod member;
 pub(crate) mod memory;
 mod mode;
-mod node_settings;
 mod retention;
 mod roles;
 mod settings;
@@ -26,32 +22,31 @@ pub mod spelling;
 #[cfg(test)]
 mod tests;
 pub mod tls_args;
-mod tuning;
 pub mod values;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use bytesize::ByteSize;
+use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_kv::check::{MAX_REQUEST_BYTES, MAX_TXN_OPS};
 use multiraft_logdb::{Compression, DEFAULT_SPARES, Options};
+use multiraft_server_client::GroupRef;
 use multiraft_transport::{CertificateFiles, SnapshotLimits};
 
-use self::args::{SegmentArgs, ServeArgs, SnapshotArgs};
-#[doc(hidden)]
+use self::args::ServeArgs;
 pub use self::backup_args::{AccessArgs, BackupSettings};
-#[doc(hidden)]
 pub use self::file::decode_text;
 pub(crate) use self::limits::is_at_quota;
 pub use self::limits::{ClientLimits, Quota, Quotas, is_near_quota};
 pub use self::member::{EtcdMember, Listen, TlsPolicy};
-pub(crate) use self::mode::Mode;
-pub(crate) use self::node_settings::{Identity, NodeSettings};
+pub use self::mode::Mode;
 pub use self::retention::Retention;
 pub use self::roles::{Role, Roles};
 pub use self::settings::{Given, Settings};
-pub use self::tuning::{DefaultGroup, Tuning};
 
 /// The default address to listen on. Only the local machine reaches it, so it is safe without authentication.
 pub const HOST: &str = "127.0.0.1";
@@ -63,7 +58,7 @@ pub const RAFT_PORT: u16 = 5000;
 pub const CLUSTER_ID: u64 = 1;
 /// The default group for a key-value request that selects none.
 pub const DEFAULT_GROUP: u32 = 1;
-/// A placeholder id that means "no group". It is used where a public type or a stored format requires an id.
+/// A placeholder id that means "no group". It is used where a message or a stored format requires an id.
 pub(crate) const NO_GROUP: GroupId = GroupId(u32::MAX - 1);
 /// The default domain whose host names select groups, as in `orders.localhost`.
 pub const GROUP_DOMAIN: &str = "localhost";
@@ -78,11 +73,37 @@ pub const CORRUPT_CHECK_TIME: Duration = Duration::from_secs(20);
 /// The minimum of each memory budget, in bytes. A budget must hold several requests of the largest size.
 pub const MIN_QUEUE_BYTES: u64 = 16 << 20;
 
+/// The minimum interval between a watcher's progress notifications. A shorter setting is raised to this value, as in etcd.
+const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The lower bound for the size limit of gRPC messages.
+const MIN_MESSAGE_BYTES: usize = 4 << 20;
+/// A request that exceeds `max_request_bytes` by up to this margin gets etcd's "request is too large" error, instead of
+/// gRPC's error for an oversized message.
+const MESSAGE_MARGIN_BYTES: usize = 512 << 10;
+
 /// The configuration of one node.
+///
+/// A running node keeps the configuration of its start. A reload updates the running components, and leaves that value unchanged.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a switch of `serve`")]
 pub struct Config {
-    /// The node's id.
+    /// The node's id. With [`Self::has_seat`], it is the seat's number until the starting node has determined its id.
     pub node: NodeId,
+    /// Whether the operator has given the machine a fixed number, its *seat* (`--seat`), in place of an id. The machine gets a new
+    /// node id with each new disk. The seat's number is also the node id of the first disk.
+    pub has_seat: bool,
+    /// Whether the node hosts many groups, or runs as an etcd member with one group.
+    pub mode: Mode,
+    /// The node's failure domain, such as a rack. It is empty if none was given.
+    pub zone: String,
+    /// The Raft addresses of the nodes through which this node joins the cluster.
+    pub join: Vec<PeerAddress>,
+    /// A host name that resolves to further nodes to join through.
+    pub join_any: Option<PeerAddress>,
+    /// Whether a node with a seat and an empty disk waits without a time limit. The wait ends when the cluster assigns an id, or when
+    /// an operator tells the node to create the cluster.
+    pub waits_for_cluster: bool,
     /// The cluster's id. Nodes of different clusters refuse each other.
     pub cluster_id: u64,
     /// The address or host name that the API listens on.
@@ -156,10 +177,30 @@ pub struct Config {
     pub entry_compression: Compression,
     /// The port of the metrics page. `None` opens no such port.
     pub metrics_port: Option<u16>,
-    /// The group for a key-value request that selects none.
-    pub default_group: GroupId,
+    /// The group for a key-value request that selects none. With `None`, such a request is refused.
+    pub default_group: Option<GroupRef>,
     /// The domains whose host names select groups, in lowercase. [`GROUP_DOMAIN`] is always among them.
     pub group_domains: Vec<String>,
+    /// The number that this node adds to the port of each group that has a dedicated client port.
+    pub group_port_offset: u16,
+    /// The bytes for indexes, caches and buffers together (`--memory`). `None`: half of the machine's or cgroup's memory.
+    pub memory: Option<u64>,
+    /// A limit on the process's memory that the node cannot read from its cgroups (`--memory-limit`), in bytes.
+    pub memory_limit: Option<u64>,
+    /// The flags of the memory budgets that the operator has set, even to their defaults. The other budgets follow the memory.
+    pub given_budgets: Vec<&'static str>,
+    /// The maximum number of open streams of all clients. `None`: it is derived from the memory.
+    pub max_streams: Option<usize>,
+    /// The maximum number of comparisons, and of operations in each branch, of a transaction.
+    pub max_txn_ops: usize,
+    /// The largest write, in bytes.
+    pub max_request_bytes: usize,
+    /// The time without events after which a watcher gets a progress notification, if it asked for them; default 60 s.
+    pub watch_progress_interval: Duration,
+    /// The minimum time between the starts of two scrubs, which check the store's files for damage. Zero disables scrubbing.
+    pub scrub_interval: Duration,
+    /// The settings of the continuous backup. `None`: the node has no bucket.
+    pub backup: Option<BackupSettings>,
 }
 
 /// How peers authenticate each other.
@@ -308,11 +349,35 @@ fn log_error(error: multiraft_logdb::Error) -> ConfigError {
     }
 }
 
+fn default_data_dir(node: NodeId) -> PathBuf {
+    format!("data/node-{node}").into()
+}
+
+/// Returns the given domains and [`GROUP_DOMAIN`], in lowercase, sorted and without duplicates.
+fn normalise_domains(given: &[String]) -> Vec<String> {
+    let given = given.iter().map(|domain| domain.trim().trim_matches('.'));
+    let domains = given.chain([GROUP_DOMAIN]).map(str::to_ascii_lowercase);
+    domains.collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// The configuration for services that run without a node.
+impl Default for Config {
+    fn default() -> Self {
+        Self::new(NodeId::new(1).expect("1 is an id"))
+    }
+}
+
 impl Config {
     /// Returns the default configuration for a node.
     pub fn new(node: NodeId) -> Self {
         Self {
             node,
+            has_seat: false,
+            mode: Mode::Groups,
+            zone: String::new(),
+            join: Vec::new(),
+            join_any: None,
+            waits_for_cluster: false,
             cluster_id: CLUSTER_ID,
             api_host: HOST.to_owned(),
             api_port: API_PORT,
@@ -332,7 +397,7 @@ impl Config {
             limits: ClientLimits::default(),
             slow_request: Duration::from_millis(100),
             otlp_endpoint: None,
-            data_dir: PathBuf::from(format!("data/node-{node}")),
+            data_dir: default_data_dir(node),
             heartbeat_period: Duration::from_millis(100),
             election_timeout: Duration::from_secs(1),
             queue_bytes: 256 << 20,
@@ -348,82 +413,103 @@ impl Config {
             preallocated_segments: 0,
             entry_compression: Compression::None,
             metrics_port: None,
-            default_group: GroupId(DEFAULT_GROUP),
+            default_group: Some(DEFAULT_GROUP.into()),
             group_domains: vec![GROUP_DOMAIN.to_owned()],
+            group_port_offset: 0,
+            memory: None,
+            memory_limit: None,
+            given_budgets: Vec::new(),
+            max_streams: None,
+            max_txn_ops: MAX_TXN_OPS,
+            max_request_bytes: MAX_REQUEST_BYTES,
+            watch_progress_interval: Duration::from_secs(60),
+            scrub_interval: Duration::from_hours(6),
+            backup: None,
         }
     }
 
     /// Builds and validates the configuration from the flags of `serve`.
-    fn of(args: &ServeArgs) -> Result<Self, ConfigError> {
+    fn of(args: ServeArgs, given_budgets: Vec<&'static str>) -> Result<Self, ConfigError> {
         let node = NodeId::new(args.node).ok_or(ConfigError::NodeZero)?;
-        let mut config = Self::new(node);
-        config.apply_args(args);
-        config.retention = args.history.retention().map_err(ConfigError::Retention)?;
+        let config = Self {
+            node,
+            has_seat: args.cluster.seat.is_some(),
+            mode: Mode::Groups,
+            zone: args.cluster.zone.unwrap_or_default(),
+            join: args.cluster.join,
+            join_any: args.cluster.join_any,
+            waits_for_cluster: args.cluster.wait_for_cluster,
+            cluster_id: args.cluster_id,
+            api_host: args.api_host,
+            api_port: args.api_port,
+            raft_host: args.raft_host,
+            raft_port: args.raft_port,
+            raft_advertise: args.raft_advertise,
+            api_advertise: args.api_advertise,
+            tls: args.tls.files(),
+            peers: args.peers.identity(),
+            insecure_peers: args.peers.insecure_peers,
+            insecure_clients: args.tls.insecure_clients,
+            refused_nodes: (args.peers.refuse_node.into_iter())
+                .filter_map(NodeId::new)
+                .collect(),
+            roles: args.tls.roles(),
+            clients: args.tls.client,
+            token_file: args.tls.token_file,
+            client_cert_auth: args.tls.client_cert_auth,
+            limits: args.limits.clients(),
+            slow_request: args.slow_request,
+            otlp_endpoint: args.otlp_endpoint,
+            data_dir: args.data_dir.unwrap_or_else(|| default_data_dir(node)),
+            heartbeat_period: args.heartbeat_period,
+            election_timeout: args.election_timeout,
+            queue_bytes: args.queue_size.as_u64(),
+            quotas: args.limits.quotas(),
+            corrupt_check_time: args.corrupt_check_time,
+            retention: args.history.retention().map_err(ConfigError::Retention)?,
+            snapshot_entry_threshold: args.snapshots.snapshot_entry_threshold,
+            snapshot_bytes: args.snapshots.snapshot_byte_threshold.as_u64(),
+            snapshot_rate: args.snapshots.snapshot_rate.as_u64(),
+            compaction_retain_entries: args.snapshots.compaction_retain_entries,
+            segment_bytes: args.segments.segment_size.as_u64(),
+            spare_segments: args.segments.spare_segments,
+            preallocated_segments: args.segments.preallocated_segments,
+            entry_compression: args.segments.entry_compression.into(),
+            metrics_port: args.metrics_port,
+            default_group: args.default_group,
+            group_domains: normalise_domains(&args.group_domain),
+            group_port_offset: args.limits.group_port_offset,
+            memory: args.limits.memory.map(|size| size.as_u64()),
+            memory_limit: (args.cluster.memory_limit.map(|size| size.as_u64()))
+                .filter(|bytes| *bytes > 0),
+            given_budgets,
+            max_streams: args.limits.max_streams.map(Into::into),
+            max_txn_ops: args.limits.max_txn_ops.into(),
+            max_request_bytes: args.limits.max_request_bytes,
+            watch_progress_interval: args.limits.watch_progress_notify_interval,
+            scrub_interval: args.cluster.scrub_interval,
+            backup: args.backup.settings()?,
+        };
         config.validate()?;
         Ok(config)
     }
 
-    fn apply_args(&mut self, args: &ServeArgs) {
-        self.cluster_id = args.cluster_id;
-        self.api_host.clone_from(&args.api_host);
-        self.api_port = args.api_port;
-        self.raft_host.clone_from(&args.raft_host);
-        self.raft_port = args.raft_port;
-        self.metrics_port = args.metrics_port;
-        self.default_group = GroupId(args.default_group);
-        self.queue_bytes = args.queue_size.as_u64();
-        self.quotas = args.limits.quotas();
-        self.heartbeat_period = args.heartbeat_period;
-        self.election_timeout = args.election_timeout;
-        self.slow_request = args.slow_request;
-        self.otlp_endpoint.clone_from(&args.otlp_endpoint);
-        self.corrupt_check_time = args.corrupt_check_time;
-        self.raft_advertise.clone_from(&args.raft_advertise);
-        self.api_advertise.clone_from(&args.api_advertise);
-        self.tls = args.tls.files();
-        self.peers = args.peers.identity();
-        self.insecure_peers = args.peers.insecure_peers;
-        self.insecure_clients = args.tls.insecure_clients;
-        self.refused_nodes = args
-            .peers
-            .refuse_node
-            .iter()
-            .copied()
-            .filter_map(NodeId::new)
-            .collect();
-        self.roles = args.tls.roles();
-        self.clients.clone_from(&args.tls.client);
-        self.token_file.clone_from(&args.tls.token_file);
-        self.client_cert_auth = args.tls.client_cert_auth;
-        self.limits = args.limits.clients();
-        let domains = args.group_domain.iter();
-        let given = domains.map(|domain| domain.trim().trim_matches('.').to_ascii_lowercase());
-        self.group_domains.extend(given);
-        self.group_domains.sort_unstable();
-        self.group_domains.dedup();
-        if let Some(data_dir) = &args.data_dir {
-            self.data_dir.clone_from(data_dir);
+    /// Returns the id of the default group. It is [`NO_GROUP`] if the group is given by name, or if there is none.
+    pub(crate) fn default_group_id(&self) -> GroupId {
+        match self.default_group {
+            Some(GroupRef::Id(group)) => group,
+            Some(GroupRef::Name(_)) | None => NO_GROUP,
         }
-        let SnapshotArgs {
-            snapshot_entry_threshold,
-            snapshot_byte_threshold,
-            compaction_retain_entries,
-            snapshot_rate,
-        } = args.snapshots;
-        self.snapshot_rate = snapshot_rate.as_u64();
-        let SegmentArgs {
-            segment_size,
-            spare_segments,
-            preallocated_segments,
-            entry_compression,
-        } = args.segments;
-        self.segment_bytes = segment_size.as_u64();
-        self.spare_segments = spare_segments;
-        self.preallocated_segments = preallocated_segments;
-        self.entry_compression = entry_compression.into();
-        self.snapshot_entry_threshold = snapshot_entry_threshold;
-        self.snapshot_bytes = snapshot_byte_threshold.as_u64();
-        self.compaction_retain_entries = compaction_retain_entries;
+    }
+
+    /// Returns the size of the largest gRPC message that a service accepts.
+    pub(crate) fn message_bytes(&self) -> usize {
+        MIN_MESSAGE_BYTES.max(self.max_request_bytes + MESSAGE_MARGIN_BYTES)
+    }
+
+    /// Returns [`Self::watch_progress_interval`], raised to its minimum.
+    pub(crate) fn progress_interval(&self) -> Duration {
+        self.watch_progress_interval.max(MIN_PROGRESS_INTERVAL)
     }
 
     /// Returns the directory of the log.
@@ -478,7 +564,7 @@ impl Config {
                 return Err(ConfigError::NoAdvertisedPort { port });
             }
         }
-        if self.default_group == GroupId(0) {
+        if self.default_group_id() == GroupId(0) {
             return Err(ConfigError::DefaultGroupZero);
         }
         for (flag, is_empty) in [

@@ -5,8 +5,8 @@ use multiraft_engine::types::GroupId;
 use super::EtcdMember;
 
 /// Whether a node serves many groups, or acts as one etcd member.
-#[derive(Debug)]
-pub(crate) enum Mode {
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Mode {
     /// The node serves any number of groups, and each request selects one. Node-level roles (reader, writer, operator) control
     /// access to the node's administration services.
     Groups,

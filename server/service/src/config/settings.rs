@@ -16,11 +16,9 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 
 use super::args::{LoggingArgs, ServeArgs};
-use super::backup_args::BackupArgs;
-use super::cluster_args::ClusterArgs;
 use super::memory::BUDGET_FLAGS;
 use super::spelling::{parse_switch, with_usual_spellings};
-use super::{Config, ConfigError, PeerIdentity, Tuning, file};
+use super::{Config, ConfigError, PeerIdentity, file};
 
 /// The settings that SIGHUP reloads.
 const RELOADABLE: [&str; 12] = [
@@ -47,8 +45,6 @@ pub struct Given(ArgMatches);
 pub struct Settings {
     /// The node's configuration.
     pub config: Config,
-    /// The settings that are not part of `config`. `Node::start_tuned` takes both `config` and `tuning`.
-    pub tuning: Tuning,
     /// The logging settings of the process.
     pub logging: LoggingArgs,
     /// Fields of the file that a flag or the environment overrides.
@@ -73,16 +69,6 @@ enum Source {
     Default,
 }
 
-/// Adds all flags of `serve` to a command. Newer flags are in separate structs, because a new field in the public [`ServeArgs`]
-/// would break its users.
-pub(super) fn with_all_flags(command: Command) -> Command {
-    let newer = BackupArgs::augment_args(ClusterArgs::augment_args(Command::new("cluster")));
-    let newer_flags = newer
-        .get_arguments()
-        .map(|flag| flag.clone().display_order(None));
-    ServeArgs::augment_args(command).args(newer_flags)
-}
-
 /// Returns a provisional `--node` flag if `--seat` is given, so that the settings have a node id.
 ///
 /// A *seat* is a fixed number that identifies a machine, whose node id changes with each new disk. The seat number stands in for the id
@@ -101,7 +87,7 @@ impl Args for Given {
     fn augment_args(command: Command) -> Command {
         // This first parse does not check which flags require or exclude each other. `load` does that later, when the file's values
         // are known and the switches that are off have been dropped.
-        with_usual_spellings(with_all_flags(command)).mut_args(|flag| {
+        with_usual_spellings(ServeArgs::augment_args(command)).mut_args(|flag| {
             flag.required(false)
                 .requires(Resettable::Reset)
                 .conflicts_with(Resettable::Reset)
@@ -127,7 +113,7 @@ impl FromArgMatches for Given {
 impl Given {
     /// Reads the file, and merges and validates all settings. An error names the first invalid setting.
     pub fn load(&self) -> Result<Settings, ConfigError> {
-        let command = with_all_flags(Command::new("multiraft serve").no_binary_name(true));
+        let command = ServeArgs::augment_args(Command::new("multiraft serve").no_binary_name(true));
         let command = with_usual_spellings(command);
         let flags: Vec<_> = command
             .get_arguments()
@@ -153,14 +139,8 @@ impl Given {
                     .flat_map(Setting::to_arguments)
                     .chain(provisional_node_flag(&rows)?),
             );
-        let (args, cluster, backup) = parsed
-            .and_then(|matches| {
-                Ok((
-                    ServeArgs::from_arg_matches(&matches)?,
-                    ClusterArgs::from_arg_matches(&matches)?,
-                    BackupArgs::from_arg_matches(&matches)?,
-                ))
-            })
+        let args = parsed
+            .and_then(|matches| ServeArgs::from_arg_matches(&matches))
             .map_err(|error| {
                 // Only the first paragraph of clap's message is kept. The rest is usage text.
                 let text = error.to_string();
@@ -173,29 +153,21 @@ impl Given {
                     format!("with {}: {problem}", path.display())
                 }))
             })?;
-        let config = Config::of(&args)?;
-        check_schemes(&rows, &config)?;
-        args.logging.check().map_err(ConfigError::Flags)?;
-        if let Some(row) = rows.iter_mut().find(|row| row.name() == "data-dir") {
-            row.values = vec![config.data_dir.clone().into()]; // the default depends on the node id
-        }
-        // `args` has only a placeholder id if `--default-group` is a name or `none`, so `Tuning` needs the flag's text.
-        let default_group = rows.iter().find(|row| row.name() == "default-group");
-        let default_group = default_group.and_then(|row| row.values.last()?.to_str());
-        let default_group = default_group.unwrap_or_default().to_owned();
         let is_given = |flag: &&str| {
             rows.iter()
                 .any(|row| row.name() == *flag && row.source != Source::Default)
         };
+        let given_budgets = BUDGET_FLAGS.into_iter().filter(is_given).collect();
+        let logging = args.logging.clone();
+        let config = Config::of(args, given_budgets)?;
+        check_schemes(&rows, &config)?;
+        logging.check().map_err(ConfigError::Flags)?;
+        if let Some(row) = rows.iter_mut().find(|row| row.name() == "data-dir") {
+            row.values = vec![config.data_dir.clone().into()]; // the default depends on the node id
+        }
         Ok(Settings {
             config,
-            tuning: Tuning {
-                backup: backup.settings()?,
-                // The memory budgets that the operator has set. The others are derived from the available memory.
-                given_budgets: BUDGET_FLAGS.into_iter().filter(is_given).collect(),
-                ..Tuning::of(&args, cluster, &default_group)
-            },
-            logging: args.logging,
+            logging,
             overridden: names_in_file
                 .into_iter()
                 .filter(|name| {
@@ -325,7 +297,6 @@ impl Setting {
 
 impl Settings {
     /// Returns the files that a node reads at its start, each with the name of its setting.
-    #[doc(hidden)]
     pub fn files(&self) -> impl Iterator<Item = (&str, &Path)> {
         let is_file =
             |row: &&Setting| matches!(row.flag.get_value_names(), Some([name]) if name == "FILE");

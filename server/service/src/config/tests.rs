@@ -82,9 +82,26 @@ fn the_file_beats_the_defaults_and_flags_beat_the_file() {
 }
 
 #[test]
+fn the_default_group_is_an_id_a_name_or_none() {
+    let default_group = |text| load(&["--node=1", "--default-group", text]);
+    for (text, want) in [
+        ("7", Some(7.into())),
+        (" orders ", Some(GroupRef::Name("orders".to_owned()))),
+        ("None", None),
+    ] {
+        assert_eq!(default_group(text).unwrap().default_group, want, "{text}");
+    }
+    assert!(matches!(
+        default_group("0"),
+        Err(ConfigError::DefaultGroupZero)
+    ));
+}
+
+#[test]
 fn a_flag_says_how_much_may_wait() {
     let want = Config {
         queue_bytes: 16 << 20,
+        given_budgets: vec!["queue-size"],
         ..Config::new(node(1))
     };
     assert_eq!(
@@ -298,7 +315,7 @@ fn values_that_cannot_work_are_refused_with_what_to_do() {
             |c| c.snapshot_entry_threshold = 0,
             "snapshot_entry_threshold is zero",
         ),
-        (|c| c.default_group = GroupId(0), "--default-group"),
+        (|c| c.default_group = Some(0.into()), "--default-group"),
         (|c| c.api_host.clear(), "--api-host is empty"),
         (
             |c| c.group_domains = vec![String::new()],
@@ -427,9 +444,7 @@ fn every_setting_has_an_environment_variable_of_its_name() {
 fn a_budget_that_is_set_to_its_default_does_not_follow_the_memory() {
     let budgets = |flags: &str| {
         let flags: Vec<_> = flags.split(' ').collect();
-        let loaded = serve_args(&flags).load().unwrap();
-        let settings = NodeSettings::new(&loaded.config, loaded.tuning);
-        let shares = memory::MemoryShares::of(&settings, Some(512 << 20));
+        let shares = memory::MemoryShares::of(&load(&flags).unwrap(), Some(512 << 20));
         let limits = shares.clients;
         let bytes = [shares.proposals, limits.request_bytes, limits.answer_bytes];
         (bytes.map(|bytes| bytes >> 20), limits.calls)

@@ -73,6 +73,18 @@ pub fn parse_group(text: &str) -> Result<GroupRef, String> {
         .map_err(|error: Status| error.message().to_owned())
 }
 
+/// Parses `--default-group`: an id, a name, or the word `none`. `Config::validate` refuses the id 0, with advice.
+pub(super) fn parse_default_group(text: &str) -> Result<Option<GroupRef>, String> {
+    let text = text.trim();
+    if text.eq_ignore_ascii_case("none") {
+        return Ok(None);
+    }
+    match text.parse::<u32>() {
+        Ok(id) => Ok(Some(id.into())),
+        Err(_) => parse_group(text).map(Some),
+    }
+}
+
 /// Parses a `GROUP=VALUE` pair, such as `orders=500`.
 pub(super) fn parse_of_group<T: FromStr<Err: ToString>>(
     text: &str,

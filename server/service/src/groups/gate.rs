@@ -30,7 +30,6 @@ use std::sync::Arc;
 use multiraft_engine::types::GroupId;
 use multiraft_kv::Credentials;
 use multiraft_proto::etcdserverpb::ResponseHeader;
-use multiraft_server_client::GroupRef;
 use tokio::sync::Notify;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
@@ -41,7 +40,7 @@ use super::backend::Backend;
 use super::outage::OutageMonitor;
 use crate::admission::Admission;
 use crate::admission::concurrency::ConcurrencyLimit;
-use crate::config::{ClientLimits, Mode, NodeSettings};
+use crate::config::{ClientLimits, Config, Mode};
 use crate::error::BackendError;
 use crate::telemetry::counts::GroupCounts;
 
@@ -83,35 +82,27 @@ impl<B: Backend> Gate<B> {
 
     /// Returns a gate in front of `backend`, with these limits.
     pub fn with_limits(backend: Arc<B>, limits: &ClientLimits) -> Self {
-        let settings = NodeSettings {
-            default_group: Some(GroupRef::Id(backend.routes().default)),
-            ..NodeSettings::default()
-        };
-        Self::with_settings(backend, limits, Arc::new(settings))
+        Self::with_config(backend, limits, Arc::default())
     }
 
-    pub(crate) fn with_settings(
-        backend: Arc<B>,
-        limits: &ClientLimits,
-        settings: Arc<NodeSettings>,
-    ) -> Self {
+    pub(crate) fn with_config(backend: Arc<B>, limits: &ClientLimits, config: Arc<Config>) -> Self {
         Self {
             backend,
             requested_name: None,
-            admission: Admission::new(limits, settings),
+            admission: Admission::new(limits, config),
             wait_queue_permits: Arc::new(ConcurrencyLimit::new(1)),
             outages: Arc::default(),
             startup_complete: Arc::default(),
         }
     }
 
-    pub(crate) fn settings(&self) -> &NodeSettings {
-        &self.admission.settings
+    pub(crate) fn config(&self) -> &Config {
+        &self.admission.config
     }
 
     /// Returns the node's mode, which says whether it serves many groups or acts as a single etcd member.
     pub(crate) fn mode(&self) -> &Mode {
-        &self.settings().mode
+        &self.config().mode
     }
 
     /// Returns the counters of a group that has a local replica.

@@ -45,7 +45,7 @@ use super::records::LocalRecords;
 use super::route::{Routes, host_of};
 use super::{Backend, HeaderInfo, NodeInfo};
 use crate::access::SharedAccess;
-use crate::config::{Config, NodeSettings, Quotas};
+use crate::config::{Config, Quotas};
 use crate::error::BackendError;
 
 /// The timeout of a request, as a number of election timeouts. It covers the wait for a leader, and for the result.
@@ -67,7 +67,7 @@ pub struct HostBackend {
     access: Option<SharedAccess>,
     quotas: RwLock<Quotas>,
     request_timeout: Duration,
-    transport: Option<Arc<TcpTransport>>,
+    transport: Arc<TcpTransport>,
     address_book: AddressBook,
     /// The queued requests to leaders for the remaining time of leases.
     lease_batches: Arc<Batches>,
@@ -84,10 +84,13 @@ pub struct HostBackend {
 }
 
 impl HostBackend {
-    /// Returns a backend for the groups of `host`.
-    pub fn new(
+    /// Returns a backend for the groups of `host`. It uses `transport` to ask peers for their addresses and for the remaining time of
+    /// leases.
+    pub(crate) fn new(
         host: Arc<Host<KvMachine>>,
         events: Arc<EventHub>,
+        transport: Arc<TcpTransport>,
+        records: Arc<LocalRecords>,
         node_info: NodeInfo,
         access: Option<SharedAccess>,
         config: &Config,
@@ -97,13 +100,12 @@ impl HostBackend {
         let monitor = Monitor::new(Settings {
             node: node_info.node,
             election_time,
-            is_etcd_member: false,
+            is_etcd_member: config.mode.member().is_some(),
         });
         Self {
             host,
             events,
             routes: Routes {
-                default: config.default_group,
                 domains: config.group_domains.clone(),
                 own: host_of(&node_info.api_address).to_owned(),
             },
@@ -111,39 +113,20 @@ impl HostBackend {
             access,
             quotas: RwLock::new(config.quotas.clone()),
             request_timeout,
-            transport: None,
+            transport,
             address_book: AddressBook::open(config),
             lease_batches: Arc::default(),
-            records: Arc::default(),
+            records,
             monitor,
             attempts: Attempts::default(),
             log_space: Probe::default(),
             disk_space: Probe::default(),
             ports: Ports {
                 host: config.api_host.clone(),
-                offset: 0,
+                offset: config.group_port_offset,
                 states: Mutex::default(),
             },
         }
-    }
-
-    /// Adds the parts that only a running node has: the transport, the copy of the directory's records, and the settings by which
-    /// clients find a group. The transport is used to ask peers for their addresses and for the remaining time of leases.
-    pub(crate) fn with_node_parts(
-        mut self,
-        transport: Arc<TcpTransport>,
-        records: Arc<LocalRecords>,
-        settings: &NodeSettings,
-    ) -> Self {
-        self.transport = Some(transport);
-        self.records = records;
-        self.monitor = Monitor::new(Settings {
-            is_etcd_member: settings.mode.member().is_some(),
-            ..self.monitor.settings
-        });
-        self.ports.offset = settings.group_port_offset;
-        self.address_book.complete_own_entry(settings);
-        self
     }
 
     /// Returns this node's copy of the directory's records.

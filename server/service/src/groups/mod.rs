@@ -16,7 +16,6 @@ pub mod outcome;
 mod parts;
 mod probe;
 pub mod records;
-mod released;
 pub mod route;
 #[doc(hidden)]
 pub mod snapshot_file;

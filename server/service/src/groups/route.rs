@@ -28,8 +28,6 @@ pub(crate) struct DedicatedPort(pub GroupId);
 /// The rules by which a request selects its group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Routes {
-    /// The group for requests that select none.
-    pub default: GroupId,
     /// The group domains, in lowercase.
     ///
     /// A host name outside these domains may be a node's own name, so it selects the default group.
@@ -142,7 +140,6 @@ mod tests {
 
     fn routes() -> Routes {
         Routes {
-            default: GroupId(1),
             domains: vec!["localhost".to_owned(), "groups.example.com".to_owned()],
             own: "g9.example.com".to_owned(),
         }

@@ -78,7 +78,6 @@ impl GroupOfOne {
             damage: Mutex::default(),
             log: Mutex::default(),
             routes: Routes {
-                default: GROUPS[0],
                 domains: vec!["localhost".to_owned()],
                 own: String::new(),
             },

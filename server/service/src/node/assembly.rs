@@ -32,8 +32,8 @@ use crate::api::http::metrics::Metrics;
 use crate::api::http::metrics::cluster::ClusterMetrics;
 use crate::api::http::metrics::group::Probes;
 use crate::api::router::serve;
+use crate::config::Config;
 use crate::config::memory::MemoryShares;
-use crate::config::{Config, NodeSettings};
 use crate::console::{Console, Reporter};
 use crate::groups::events::EventHub;
 use crate::groups::local::HostBackend;
@@ -53,19 +53,18 @@ impl Node {
     /// Opens the storage, starts the transport and the engine, and then the services and the background tasks.
     pub(super) async fn assemble(
         disk: Arc<dyn Disk>,
-        mut settings: NodeSettings,
+        mut config: Config,
     ) -> Result<Self, NodeError> {
-        settings.config.node = enrolment::node_id(&settings).await?;
-        let settings = Arc::new(settings);
-        let config = &settings.config;
-        let system_memory = MemoryLimit::read(settings.memory_limit).bytes;
-        let memory_shares = MemoryShares::of(&settings, system_memory);
+        config.node = enrolment::node_id(&config).await?;
+        let config = &Arc::new(config);
+        let system_memory = MemoryLimit::read(config.memory_limit).bytes;
+        let memory_shares = MemoryShares::of(config, system_memory);
         // The bucket is the object store of the continuous backup, if one is configured. Dropping `closer` cancels all calls to it.
-        let (bucket, closer) = backup::open(&settings).map_err(NodeError::Backup)?.unzip();
+        let (bucket, closer) = backup::open(config).map_err(NodeError::Backup)?.unzip();
         let (log, machine) = storage::open(disk.clone(), config, memory_shares.machine).await?;
         // A group's in-memory key index must not be loaded if it would exceed the memory limit. The replay of the log loads indexes,
         // so the limit is set first.
-        memory::limit_index_loading(&machine, settings.memory_limit);
+        memory::limit_index_loading(&machine, config.memory_limit);
         // This node's copy of the directory's records.
         let records = enrolment::open_records(config, &log)?;
         // A group that is being imported has no clients yet that could renew its leases, so their expiry is paused.
@@ -73,10 +72,10 @@ impl Node {
         // The incarnation is the random id that the data directory got at its creation.
         let snapshots = storage::open_snapshots(config, log.incarnation(), &machine).await?;
         let api =
-            listeners::listen(&settings, &config.api_host, config.api_port, listeners::API).await?;
+            listeners::listen(config, &config.api_host, config.api_port, listeners::API).await?;
         check_exposure(config, &api)?;
         // A node can run in place of a single etcd member, and then has additional settings. Any other node uses their defaults.
-        let etcd_member = settings.mode.member().cloned().unwrap_or_default();
+        let etcd_member = config.mode.member().cloned().unwrap_or_default();
         let tls = api_certificates(config, etcd_member.tls.clone(), records.clone())?;
         let access = Access::load(config)?.map(|access| SharedAccess::new(access.into()));
         let collector = (config.otlp_endpoint.as_deref()).and_then(otlp::connect_or_warn);
@@ -85,7 +84,7 @@ impl Node {
             bind_transport(config, &etcd_member, &log, &snapshots, api_addr.clone()).await?;
         // An enrolled node accepts only enrolled peers.
         records.admit_peers(&transport);
-        transport.find_peers(settings.join.clone());
+        transport.find_peers(config.join.clone());
         let about = node_info(config, &log, &api_addr, &transport);
         let events = Arc::new(EventHub::new(config.node).with_incarnation(log.incarnation()));
         // `events` learns which groups this node has left, and their last known members.
@@ -100,11 +99,22 @@ impl Node {
             connections: events.clone(),
         };
         let engine = engine_config(config, &log, &memory_shares);
-        let host = start_host(engine, host_parts, &settings, &records)?;
+        let host = start_host(engine, host_parts, config, &records)?;
         wait_for_groups(&host).await;
-        let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), access, config);
-        let backend = backend.with_node_parts(transport.clone(), records, &settings);
-        let gate = Gate::with_settings(Arc::new(backend), &memory_shares.clients, settings.clone());
+        let backend = HostBackend::new(
+            host.clone(),
+            events.clone(),
+            transport.clone(),
+            records,
+            about.clone(),
+            access,
+            config,
+        );
+        let gate = Gate::with_config(
+            Arc::new(backend),
+            &memory_shares.clients,
+            Arc::clone(config),
+        );
         let parts = NodeParts {
             about,
             host,
@@ -127,12 +137,12 @@ impl Node {
             cached_series: None.into(),
             serves_api: false.into(),
         });
-        let metrics = listeners::serve_metrics(&settings, &page).await?;
+        let metrics = listeners::serve_metrics(config, &page).await?;
         let (stop, stopped) = oneshot::channel();
         let (health, health_service) = tonic_health::server::health_reporter();
         condition::tell(&health, ServingStatus::Serving).await;
         let has_groups = !parts.events.is_empty();
-        enrolment::enrol_and_sync(&operations.agent, &settings, has_groups).await?;
+        enrolment::enrol_and_sync(&operations.agent, config, has_groups).await?;
         // The reporter describes this node to its own web console, and to its peers.
         let reporter = Arc::new(Reporter::new(operations.clone()));
         let console = Console::new(reporter.clone());
@@ -152,7 +162,7 @@ impl Node {
         let mut port = Listener::new(api, tls, process::files_for_clients(), connection_rate);
         // This task listens on the ports that are dedicated to single groups.
         background.spawn_boxed(group_ports::keep(parts.clone(), port.extra_listeners()));
-        listeners::open(&settings, &mut port, &mut background).await?;
+        listeners::open(config, &mut port, &mut background).await?;
         let server = serve(&operations, health_service, &page, console, port, stopped)?;
         log_ready(&parts.about);
         Ok(Self {

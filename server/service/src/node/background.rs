@@ -57,7 +57,7 @@ pub(super) fn spawn_background(
     // The address book lists where each node serves clients.
     tasks.spawn_boxed(async move { gate.backend().maintain_address_book().await });
     tasks.spawn_boxed(memory::watch(node.clone()));
-    let interval = node.gate.settings().scrub_interval;
+    let interval = node.gate.config().scrub_interval;
     // The scrub checks the files of the key-value store for corruption.
     tasks.spawn_boxed(scrub::run(node.gate.backend().clone(), interval));
     // A restarted replica serves only after it has got a read index and applied its log up to it. `end_replays` requests that index.

@@ -16,8 +16,8 @@ use multiraft_kv::check::MAX_LARGE_REQUEST_BYTES;
 use multiraft_kv::command::FORMAT;
 use multiraft_logdb::LogDb;
 
+use crate::config::Config;
 use crate::config::memory::MemoryShares;
-use crate::config::{Config, NodeSettings};
 use crate::groups::records::LocalRecords;
 use crate::tasks::log_size;
 
@@ -54,13 +54,13 @@ pub(super) fn engine_config(config: &Config, log: &LogDb, memory: &MemoryShares)
 pub(super) fn start_host(
     mut engine: EngineConfig,
     parts: Parts<KvMachine>,
-    settings: &NodeSettings,
+    config: &Config,
     records: &LocalRecords,
 ) -> Result<Arc<Host<KvMachine>>, StartError> {
     // The first kind is an *outcast*: a replica that was left out when an operator forced its group to recover from a lost quorum. After
     // `keep_outcasts`, the engine only stops such a replica. The call is made on a node that runs in place of an etcd member, and on one
     // that is registered ("enrolled") in the cluster's metadata.
-    let host = Arc::new(if settings.mode.member().is_some() {
+    let host = Arc::new(if config.mode.member().is_some() {
         // The node runs in place of an etcd member. As in etcd, a member that has lost its data does not rejoin by itself.
         // Its one group has nothing to balance, so the leadership stays where an election has put it.
         engine.lead_again_ticks = 0;

@@ -23,7 +23,7 @@ use super::network::authentication;
 use super::{NodeError, waiting};
 use crate::cluster::Agent;
 use crate::cluster::joining::{id_for_seat, is_final};
-use crate::config::{Config, Identity, NodeSettings};
+use crate::config::Config;
 use crate::groups::records::{FILE, LocalRecords};
 
 /// How long a node with a seat and an empty disk waits for its id. Also, how long a node retries an enrolment that is refused because
@@ -39,16 +39,16 @@ pub(super) fn refused(status: &Status) -> NodeError {
 }
 
 /// Returns the node's id. A node with a seat uses the id that is stored in its log, or else asks the cluster for one.
-pub(super) async fn node_id(settings: &NodeSettings) -> Result<NodeId, NodeError> {
-    let (config, seat) = match settings.identity {
-        Identity::Node(node) => return Ok(node),
-        Identity::Seat(seat) => (&settings.config, seat),
-    };
+pub(super) async fn node_id(config: &Config) -> Result<NodeId, NodeError> {
+    if !config.has_seat {
+        return Ok(config.node);
+    }
+    let seat = config.node;
     let stored = stored_identity(&config.log_dir())?;
     // Seat 3 owns the ids 3, 10003, 20003 and so on, in steps of `SEAT_STRIDE`.
     if let Some(stored) = stored.filter(|stored| stored.node.get() % SEAT_STRIDE == seat.get()) {
         Ok(stored.node)
-    } else if stored.is_none() && !settings.join.is_empty() {
+    } else if stored.is_none() && !config.join.is_empty() {
         // The disk is empty, so the node asks the nodes of `--join` for an id. On that connection, the seat stands in for the node id,
         // and `u64::MAX` for the incarnation.
         let transport_config = multiraft_transport::Config {
@@ -57,12 +57,12 @@ pub(super) async fn node_id(settings: &NodeSettings) -> Result<NodeId, NodeError
             ..multiraft_transport::Config::new(config.cluster_id, seat, u64::MAX)
         };
         // With `--wait-for-cluster`, the wait has no time limit.
-        if settings.waits_for_cluster {
-            return waiting::wait_for_id(settings, &transport_config).await;
+        if config.waits_for_cluster {
+            return waiting::wait_for_id(config, &transport_config).await;
         }
         let started_at = Instant::now();
         let assigned_id = loop {
-            match timeout(ID_TIMEOUT, id_for_seat(&transport_config, settings)).await {
+            match timeout(ID_TIMEOUT, id_for_seat(&transport_config, config)).await {
                 Ok(Ok(id)) => break NodeId::new(id),
                 Ok(Err(status)) if is_final(&status) || started_at.elapsed() > ID_TIMEOUT => {
                     return Err(refused(&status));
@@ -109,12 +109,12 @@ pub(super) fn open_records(config: &Config, log: &LogDb) -> Result<Arc<LocalReco
 /// `agent` is this node's client of the directory.
 pub(super) async fn enrol_and_sync(
     agent: &Agent,
-    settings: &NodeSettings,
+    config: &Config,
     has_groups: bool,
 ) -> Result<(), NodeError> {
-    if settings.waits_for_cluster {
+    if config.waits_for_cluster {
         let files = SeatFiles {
-            data_dir: &settings.config.data_dir,
+            data_dir: &config.data_dir,
         };
         // An operator can end the wait of `--wait-for-cluster` with an order to create the cluster on this node. That order was
         // then saved in a file, and is carried out here.

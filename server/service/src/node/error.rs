@@ -60,7 +60,6 @@ pub enum NodeError {
     #[error("{0}")]
     Enrolment(String),
     /// The backup's bucket or its key file cannot be used.
-    #[doc(hidden)]
     #[error("{0}")]
     Backup(String),
     /// The reflection service could not be built.

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 
 use super::NodeError;
 use super::enrolment::refused;
-use crate::config::NodeSettings;
+use crate::config::Config;
 use crate::groups::{checked_file, records};
 
 /// The file that exists while a seat waits. It holds a [`Notice`].
@@ -162,10 +162,10 @@ pub(super) struct SeatFiles<'a> {
 
 impl SeatFiles<'_> {
     /// Writes the file that shows that the seat waits, and why it has not created the cluster.
-    pub fn write_notice(self, settings: &NodeSettings, obstacle: &str) -> Result<(), NodeError> {
+    pub fn write_notice(self, config: &Config, obstacle: &str) -> Result<(), NodeError> {
         let notice = Notice {
             obstacle: obstacle.to_owned(),
-            can_grow: settings.join.len() >= SAFE_VOTERS,
+            can_grow: config.join.len() >= SAFE_VOTERS,
         };
         self.write(WAITING, &notice)
     }

@@ -12,7 +12,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use super::NodeError;
 use super::network::host_and_port;
 use crate::api::http::metrics::{self, Metrics};
-use crate::config::{EtcdMember, Listen, NodeSettings};
+use crate::config::{Config, EtcdMember, Listen};
 use crate::net::listen_options::{ListenOptions, Protocols};
 use crate::net::listener::Listener;
 
@@ -23,12 +23,12 @@ pub(super) const METRICS: Purpose = ("metrics", "--metrics-port");
 
 /// Opens a listener. If the node runs as an etcd member, `host` may also be a Unix socket.
 pub(super) async fn listen(
-    settings: &NodeSettings,
+    config: &Config,
     host: &str,
     port: u16,
     (what, flag): Purpose,
 ) -> Result<Bound, NodeError> {
-    let bound = match settings.mode.member() {
+    let bound = match config.mode.member() {
         Some(_) => Bound::open(host, port).await,
         None => TcpListener::bind((host, port)).await.map(Bound::from),
     };
@@ -44,11 +44,11 @@ pub(super) async fn listen(
 /// Opens an additional listener. A Unix socket that cannot be opened is skipped, because some deployment manifests put one in a
 /// read-only directory.
 async fn listen_additional(
-    settings: &NodeSettings,
+    config: &Config,
     address: &Listen,
     purpose: Purpose,
 ) -> Result<Option<Bound>, NodeError> {
-    match listen(settings, &address.host, address.port, purpose).await {
+    match listen(config, &address.host, address.port, purpose).await {
         Err(NodeError::Port {
             address: path,
             source,
@@ -83,11 +83,11 @@ fn listen_options(member: &EtcdMember, host: &str, port: u16) -> ListenOptions {
 
 /// Configures the API's main listener for an etcd member, and spawns a listener for each of its further client URLs.
 pub(super) async fn open(
-    settings: &NodeSettings,
+    config: &Config,
     api_listener: &mut Listener,
     tasks: &mut JoinSet<()>,
 ) -> Result<(), NodeError> {
-    let (Some(member), config) = (settings.mode.member(), &settings.config) else {
+    let Some(member) = config.mode.member() else {
         return Ok(());
     };
     api_listener.options = listen_options(member, &config.api_host, config.api_port);
@@ -96,7 +96,7 @@ pub(super) async fn open(
     let mut opened_addresses = BTreeSet::from([(&config.api_host, config.api_port)]);
     for address in &member.listeners {
         if opened_addresses.insert((&address.host, address.port))
-            && let Some(listener) = listen_additional(settings, address, API).await?
+            && let Some(listener) = listen_additional(config, address, API).await?
         {
             tasks.spawn(api_listener.extra_listeners().accept(
                 listener,
@@ -109,21 +109,21 @@ pub(super) async fn open(
 
 /// Spawns a server for each address of the metrics pages.
 pub(super) async fn serve_metrics(
-    settings: &NodeSettings,
+    config: &Config,
     page: &Arc<Metrics>,
 ) -> Result<Vec<JoinHandle<()>>, NodeError> {
-    let metrics_port_address = settings.config.metrics_port.map(|port| Listen {
-        host: settings.config.api_host.clone(),
+    let metrics_port_address = config.metrics_port.map(|port| Listen {
+        host: config.api_host.clone(),
         port,
         has_tls: false,
     });
-    let member_addresses = settings
+    let member_addresses = config
         .mode
         .member()
         .map_or(&[][..], |member| &member.metrics);
     let mut tasks = Vec::new();
     for address in metrics_port_address.iter().chain(member_addresses) {
-        if let Some(listener) = listen_additional(settings, address, METRICS).await? {
+        if let Some(listener) = listen_additional(config, address, METRICS).await? {
             let tls = page.node.certificates.clone().filter(|_| address.has_tls);
             tasks.push(tokio::spawn(metrics::serve_with(
                 listener,

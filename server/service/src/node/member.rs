@@ -19,7 +19,6 @@ use multiraft_server_client::groups::Invitation;
 use multiraft_transport::credentials::Credentials;
 use tonic::Status;
 
-#[doc(hidden)]
 pub use self::recovery::restored_digest;
 use super::network::authentication;
 use super::{Node, NodeError};
@@ -41,7 +40,6 @@ pub enum Entry {
     /// The node starts a group as its only member, from an etcd snapshot.
     Import(Membership, PathBuf),
     /// The node starts a group with these members, each of which has an etcd database with the same [`restored_digest`].
-    #[doc(hidden)]
     Restore(Membership, PathBuf),
 }
 
@@ -177,7 +175,6 @@ impl Node {
     ///
     /// Scripts that were written for etcd take the first such line as proof of membership, so the caller must wait for
     /// [`Self::serving`] first.
-    #[doc(hidden)]
     pub async fn log_connections(&self) {
         let mut previously_connected = BTreeSet::new();
         loop {

@@ -46,7 +46,7 @@ use super::enrolment::{ID_TIMEOUT, RETRY_PAUSE, refused};
 use super::founding_order::{NO_RESPONSE, SeatFiles};
 use super::listeners::{METRICS, listen};
 use crate::cluster::joining::{ATTEMPTS_PER_WARNING, contacts, id_for_seat, is_final};
-use crate::config::NodeSettings;
+use crate::config::Config;
 
 const REQUEST: [u8; 8] = *b"MRSEAT1?";
 const RESPONSE: [u8; 8] = *b"MRSEAT1!";
@@ -60,10 +60,10 @@ const ADVICE: &str = "this seat waits for its id: a new cluster needs `multiraft
 ///
 /// `transport_config` has the seat's number in place of a node id. A node that creates the cluster keeps that number as its id.
 pub(super) async fn wait_for_id(
-    settings: &NodeSettings,
+    config: &Config,
     transport_config: &multiraft_transport::Config,
 ) -> Result<NodeId, NodeError> {
-    let (config, seat) = (&settings.config, transport_config.node.get());
+    let seat = transport_config.node.get();
     let files = SeatFiles {
         data_dir: &config.data_dir,
     };
@@ -73,24 +73,24 @@ pub(super) async fn wait_for_id(
         return Ok(transport_config.node);
     }
     let raft_listener = listen(
-        settings,
+        config,
         &config.raft_host,
         config.raft_port,
         ("peers", "--raft-port"),
     )
     .await?;
     let probe_listener = match config.metrics_port {
-        Some(port) => Some(listen(settings, &config.api_host, port, METRICS).await?),
+        Some(port) => Some(listen(config, &config.api_host, port, METRICS).await?),
         None => None,
     };
     multiraft_logdb::create_private_dir(&config.data_dir)?;
     // The notice is a file that tells the operator's command why the cluster has not been created yet. `NO_RESPONSE` is the reason
     // until this node has read an order.
-    files.write_notice(settings, NO_RESPONSE)?;
+    files.write_notice(config, NO_RESPONSE)?;
     let has_order = AtomicBool::new(false);
     tokio::select! {
-        id = ask_for_id(transport_config, settings) => id,
-        accepted = accept_order(files, seat, settings, &has_order) => accepted.map(|()| transport_config.node),
+        id = ask_for_id(transport_config, config) => id,
+        accepted = accept_order(files, seat, config, &has_order) => accepted.map(|()| transport_config.node),
         never = serve(Some(raft_listener), |stream| respond_to_seat(stream, seat, &has_order)) => match never {},
         never = serve(probe_listener, respond_to_probe) => match never {},
     }
@@ -99,12 +99,12 @@ pub(super) async fn wait_for_id(
 /// Asks the cluster for this seat's node id, until the cluster assigns an id or refuses permanently.
 async fn ask_for_id(
     transport_config: &multiraft_transport::Config,
-    settings: &NodeSettings,
+    config: &Config,
 ) -> Result<NodeId, NodeError> {
     let mut attempts = 0;
     loop {
         // A timeout yields 0, which is not a valid node id.
-        let response = timeout(ID_TIMEOUT, id_for_seat(transport_config, settings))
+        let response = timeout(ID_TIMEOUT, id_for_seat(transport_config, config))
             .await
             .unwrap_or(Ok(0));
         match response.and_then(|id| {
@@ -128,7 +128,7 @@ async fn ask_for_id(
 async fn accept_order(
     files: SeatFiles<'_>,
     seat: u32,
-    settings: &NodeSettings,
+    config: &Config,
     has_order: &AtomicBool,
 ) -> Result<(), NodeError> {
     loop {
@@ -139,7 +139,7 @@ async fn accept_order(
             continue;
         };
         // The addresses of `--join` come first, and those of `--join-any` follow.
-        let (join_count, addresses) = (settings.join.len(), contacts(settings).await);
+        let (join_count, addresses) = (config.join.len(), contacts(config).await);
         let responses = join_all(addresses.iter().map(ask_seat)).await;
         // `founding` decides whether this node may create the cluster.
         match founding(seat, join_count, &responses) {
@@ -155,7 +155,7 @@ async fn accept_order(
             Founding::Yield => drop(files.remove_order()?),
             // The node at this address does not respond as a waiting node, or has an order too. The next iteration asks again.
             Founding::Await(blocker_index) => files.write_notice(
-                settings,
+                config,
                 &format!(
                     "no blank seat waits at {}: start all nodes. If that one has data, a cluster may exist",
                     addresses[blocker_index]
@@ -163,7 +163,7 @@ async fn accept_order(
             )?,
             // `--join` lacks this node's address, so the other seats would never find the new cluster.
             Founding::Unlisted => files.write_notice(
-                settings,
+                config,
                 "--join does not name this seat: run the command at a seat that it names",
             )?,
         }

@@ -52,7 +52,7 @@ pub(crate) struct Operations {
 
 impl Operations {
     pub fn new(node: NodeParts, bucket: Option<Arc<Bucket>>) -> Arc<Self> {
-        let backup = node.gate.settings().backup.clone().zip(bucket);
+        let backup = node.gate.config().backup.clone().zip(bucket);
         let shipper = backup.map(|(settings, bucket)| Shipper::new(node.clone(), settings, bucket));
         Arc::new(Self {
             // The agent asks the shipper which group ids the backup contains, because those ids are already assigned.

@@ -47,7 +47,7 @@ pub(crate) async fn watch(node: NodeParts) {
     let mut notifier = Notifier::default();
     loop {
         // The limit can change while the node runs, as in Kubernetes' in-place resize.
-        let limit = MemoryLimit::read(admission.settings.memory_limit);
+        let limit = MemoryLimit::read(admission.config.memory_limit);
         let groups = node.host.machine().footprints();
         let memory = measure(&limit, groups.iter().map(|it| it.resident_bytes).sum());
         // A verdict is a decision of the policy. `own` returns the last verdict about this node's memory, as opposed to a peer's.
@@ -64,8 +64,7 @@ pub(crate) async fn watch(node: NodeParts) {
         }
 
         // The buffers are resized to fit into the memory that the indexes leave free.
-        let shares =
-            MemoryShares::with_indexes(&admission.settings, limit.bytes, memory.index_bytes);
+        let shares = MemoryShares::with_indexes(&admission.config, limit.bytes, memory.index_bytes);
         admission.resize(&shares);
 
         let interval =

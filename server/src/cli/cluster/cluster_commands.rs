@@ -17,7 +17,6 @@ use crate::cli::output::{print_note, print_response};
 use crate::cli::record_text::{duration_text, print_changed, print_warnings};
 use crate::cli::{ConnectionArgs, Failure, escape};
 
-const NO_DOWNGRADE_NOTE: &str = "note: an enrolled disk cannot go back to release 0.1.1 or earlier";
 /// The default timeout of `cluster init --waiting-seat`, which creates the cluster through a node on this host. The timeout is long,
 /// because the other nodes may still be starting, and their host names may not resolve yet.
 const WAITING_SEAT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -30,7 +29,6 @@ pub(super) async fn init(
     waiting_node_dir: Option<&Path>,
     connection: &ConnectionArgs,
 ) -> Result<(), Failure> {
-    print_note(NO_DOWNGRADE_NOTE);
     let enrolment = match waiting_node_dir {
         // `order` writes the request as a file into the data folder, and waits until the node has executed the request.
         Some(dir) => founding_order::order(
@@ -59,7 +57,6 @@ pub(super) async fn adopt(
     connection: &ConnectionArgs,
 ) -> Result<(), Failure> {
     let directory = Directory::connect("cluster adopt", &connection.options()).await?;
-    print_note(NO_DOWNGRADE_NOTE);
     let enrolment = directory.adopt(request.clone()).await?;
     print_enrolment("cluster adopt", request.is_dry_run, &enrolment, connection)
 }

@@ -32,7 +32,7 @@ pub(super) async fn export(args: ExportArgs) -> Result<(), Failure> {
 }
 
 /// Downloads the snapshot into a temporary file, and renames that file when it is complete.
-pub(in crate::cli) async fn export_file(args: &ExportArgs) -> Result<Backup, Failure> {
+async fn export_file(args: &ExportArgs) -> Result<Backup, Failure> {
     let destination = Destination {
         path: &args.file,
         may_overwrite: args.force,
@@ -46,8 +46,8 @@ pub(in crate::cli) async fn export_file(args: &ExportArgs) -> Result<Backup, Fai
     }
 }
 
-/// Further flags of `group import`. They are separate, because a new field in the public [`ImportArgs`] would break its users.
-#[derive(Debug, Clone, Copy, Default, Args)]
+/// The flags of `group import` that raise the revision.
+#[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct BumpArgs {
     /// The amount to add to the snapshot's revision.
     ///
@@ -81,39 +81,10 @@ impl BumpArgs {
     }
 }
 
-/// A function that prints the result once the imported group runs. Its `&str` is the start of the message, to which it appends details.
-///
-/// The caller chooses the function, because the older subcommand `multiraft import` has a different output.
-pub(in crate::cli) type PrintImportResult =
-    fn(&ImportArgs, &str, &ImportResponse) -> Result<(), Failure>;
-
-/// Runs `group import`. `Failure::loud` turns a closed output pipe into a failure, because the import may be incomplete.
-pub(in crate::cli) async fn import(
-    args: ImportArgs,
-    bump: BumpArgs,
-    print_result: PrintImportResult,
-) -> Result<(), Failure> {
-    let imported = import_and_follow(args, bump.amount()?, print_result).await;
-    imported.map_err(Failure::loud)
-}
-
-/// Prints the result in the format of `group import`.
-pub(super) fn print_import_result(
-    args: &ImportArgs,
-    message_start: &str,
-    response: &ImportResponse,
-) -> Result<(), Failure> {
-    let backup = response.backup.clone().unwrap_or_default();
-    let text = format!("{message_start}: {}", describe(&backup));
-    print_response("import", args.connection.json, &backup, &text)
-}
-
-/// Creates the group from the snapshot, and adds its other members. With `--follow`, it then copies the etcd's later changes.
-async fn import_and_follow(
-    args: ImportArgs,
-    bump_revision: u64,
-    print_result: PrintImportResult,
-) -> Result<(), Failure> {
+/// Runs `group import`. It creates the group from the snapshot, and adds its other members. With `--follow`, it then copies the etcd's
+/// later changes.
+pub(super) async fn import(args: ImportArgs) -> Result<(), Failure> {
+    let bump_revision = args.bump.amount()?;
     // `NewGroup::run` drives the import through the closures below. It calls `upload_snapshot`, then `on_started`, and then
     // `on_joined` for each further member. With `--follow`, `copy_changes` runs while those members join.
     let new_group = NewGroup::connect(args.group.clone(), args.connection.options()).await?;
@@ -127,8 +98,13 @@ async fn import_and_follow(
         None => args.source.from.join(","),
     };
     let (group, first_endpoint) = (&args.group, new_group.client.endpoint());
-    let text = format!("group {group} runs at {first_endpoint} with the state of {source_name}");
-    let on_started = |response: &ImportResponse| print_result(&args, &text, response);
+    let message_start =
+        format!("group {group} runs at {first_endpoint} with the state of {source_name}");
+    let on_started = |response: &ImportResponse| {
+        let backup = response.backup.clone().unwrap_or_default();
+        let text = format!("{message_start}: {}", describe(&backup));
+        print_response("import", args.connection.json, &backup, &text)
+    };
     // Output errors are ignored: the import must continue even if standard output is closed.
     let on_joined = |node_id| {
         if !args.connection.json {
@@ -224,12 +200,8 @@ fn warn_of_oversized(response: &ImportResponse) {
     print_note(&text);
 }
 
-pub(in crate::cli) fn hex(bytes: &[u8]) -> String {
-    format!("{:x}", bytes::Bytes::copy_from_slice(bytes))
-}
-
 fn describe(backup: &Backup) -> String {
-    let hash = hex(&backup.sha256);
+    let hash = bytes::Bytes::copy_from_slice(&backup.sha256);
     let (revision, bytes) = (backup.revision, HumanBytes(backup.bytes));
-    format!("revision {revision}, {bytes}, sha256 {hash}")
+    format!("revision {revision}, {bytes}, sha256 {hash:x}")
 }

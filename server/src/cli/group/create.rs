@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 
 use clap::{Args, value_parser};
 use multiraft_proto::cluster::CreateGroupsRequest;
-use multiraft_proto::node::BootstrapResponse;
+use multiraft_proto::node::{BootstrapResponse, MemberConfig};
+use multiraft_server_client::address::parse_member;
 use multiraft_server_client::cluster::Directory;
 use multiraft_server_client::text::members_text;
 use multiraft_server_client::{GroupRef, groups};
@@ -20,11 +21,42 @@ use crate::cli::output::{print_message, print_note, print_response};
 use crate::cli::record_text::{
     group_title, line_per_group, placement_text, print_changed, print_warnings,
 };
-use crate::cli::{CreateArgs, Failure};
+use crate::cli::{ConnectionArgs, Failure};
 
-/// Further flags of `group create`. They are separate, because a new field in the public [`CreateArgs`] would break its users.
-#[derive(Debug, Default, Args)]
-pub(crate) struct CreateFlags {
+/// The arguments of `multiraft group create`.
+#[derive(Debug, Args)]
+#[command(
+    after_long_help = "In a cluster with a directory, the planner places named groups across zones. A group with an id, \
+    --nodes or --member is pinned to its nodes instead. --voters, --zones, --quota, --rate, --retention and \
+    --label need a directory.\n\n\
+    Otherwise, a group without --member is placed on the endpoints and on their connected peers. --nodes \
+    selects among these nodes. All selected nodes must take part, and the subcommand is safe to \
+    repeat. If one node rejects a new named group, the group is removed from the others.\n\n\
+    A name consists of lowercase letters, digits and hyphens, so that it can be part of a host name. \
+    Clients find a group named orders at orders.localhost, or below a --group-domain of the nodes.\n\n\
+    Examples:\n  \
+    multiraft group create orders billing --quota 8GiB --endpoint a:8080\n  \
+    multiraft group create orders --endpoint a:8080,b:8080,c:8080\n  \
+    multiraft group create 7 --endpoint a:8080,b:8080,c:8080 \\\n    \
+    --member 1=a:5000 --member 2=b:5000 --member 3=c:5000:witness"
+)]
+pub(crate) struct CreateArgs {
+    /// The name of the new group, or an id of at least 1.
+    #[arg(value_name = "GROUP", value_parser = parse_group)]
+    group: GroupRef,
+    /// The ids of the nodes that host the group, separated by commas.
+    #[arg(long, value_name = "NODE", value_delimiter = ',', conflicts_with = "members",
+        value_parser = value_parser!(u32).range(1..))]
+    nodes: Vec<u32>,
+    /// An initial member: its node id, Raft address and role.
+    ///
+    /// The role is voter (or member, the default), learner (or observer) or witness. Repeat the flag for each member.
+    /// --endpoint must list all members.
+    #[arg(long = "member", value_name = "ID=HOST:PORT[:ROLE]", value_parser = parse_member)]
+    pub members: Vec<MemberConfig>,
+    /// How to reach the nodes.
+    #[command(flatten)]
+    connection: ConnectionArgs,
     /// Further groups with the same settings.
     #[arg(value_name = "MORE", value_parser = parse_group)]
     more: Vec<GroupRef>,
@@ -42,34 +74,33 @@ pub(crate) struct CreateFlags {
     policy: PolicyArgs,
 }
 
-pub(super) async fn create(args: CreateArgs, flags: CreateFlags) -> Result<(), Failure> {
+pub(super) async fn create(args: CreateArgs) -> Result<(), Failure> {
     // A group that is named twice is created once.
     let mut seen_names = BTreeSet::new();
-    let requested = std::iter::once(&args.group).chain(&flags.more);
+    let requested = std::iter::once(&args.group).chain(&args.more);
     let requested: Vec<&GroupRef> = requested
         .filter(|group| seen_names.insert(group.to_string()))
         .collect();
     // A group is placed by hand if the operator lists its nodes, or gives it an id instead of a name.
     let has_nodes = !(args.nodes.is_empty() && args.members.is_empty());
     let is_placed_by_hand = |group: &&GroupRef| has_nodes || matches!(group, GroupRef::Id(_));
-    if flags.zones.or(flags.policy.voters).is_some() && requested.iter().any(is_placed_by_hand) {
+    if args.zones.or(args.policy.voters).is_some() && requested.iter().any(is_placed_by_hand) {
         return Err(Failure::Usage {
             message: "--voters and --zones are for groups that the planner places: give names, without --nodes or --member".to_owned(),
         });
     }
-    flags.policy.warn_of_missing_unit();
+    args.policy.warn_of_missing_unit();
     let options = args.connection.options();
-    let directory = match flags.zones {
+    let directory = match args.zones {
         // `--zones` needs a directory.
         Some(_) => Some(Directory::connect("create", &options).await?),
         // The directory is optional if all groups are placed by hand, without policy flags. `if_any` returns `None` after any failure.
-        None if flags.policy.is_empty() && requested.iter().all(is_placed_by_hand) => {
+        None if args.policy.is_empty() && requested.iter().all(is_placed_by_hand) => {
             Directory::if_any("create", &options).await
         }
         // A cluster without a directory gives an error if there is a policy flag, and otherwise `None`.
         None => {
-            flags
-                .policy
+            args.policy
                 .connect_to_directory("create", &args.connection)
                 .await?
         }
@@ -87,10 +118,10 @@ pub(super) async fn create(args: CreateArgs, flags: CreateFlags) -> Result<(), F
         outcome => outcome,
     };
     if let Some(directory) = directory.as_ref().filter(|_| !planned.is_empty()) {
-        defer_output_error(create_planned(directory, &planned, &args, &flags).await)?;
+        defer_output_error(create_planned(directory, &planned, &args).await)?;
     }
     for group in by_hand {
-        defer_output_error(create_by_hand(directory.as_ref(), group, &args, &flags).await)?;
+        defer_output_error(create_by_hand(directory.as_ref(), group, &args).await)?;
     }
     output_error.map_or(Ok(()), Err)
 }
@@ -100,16 +131,15 @@ async fn create_planned(
     directory: &Directory,
     names: &[&GroupRef],
     args: &CreateArgs,
-    flags: &CreateFlags,
 ) -> Result<(), Failure> {
     // The update request is not sent. It only converts the flags into the fields that the create request has too.
-    let mut settings = flags.policy.to_update_request(&args.group, flags.port);
+    let mut settings = args.policy.to_update_request(&args.group, args.port);
     // An empty value removes a label, and a new group has none to remove.
     settings.labels.retain(|_, value| !value.is_empty());
     let request = CreateGroupsRequest {
         names: names.iter().map(ToString::to_string).collect(),
         voters: settings.voters,
-        zones: flags.zones.unwrap_or_default(),
+        zones: args.zones.unwrap_or_default(),
         policy: settings.policy,
         labels: settings.labels,
     };
@@ -127,7 +157,7 @@ async fn create_planned(
         &changed,
         &line_per_group(&changed.groups, placement_text),
     )?;
-    match flags.port {
+    match args.port {
         Some(port) => print_port_message(
             args,
             &await_port(&args.group, port, &args.connection).await?,
@@ -141,10 +171,9 @@ async fn create_by_hand(
     directory: Option<&Directory>,
     group: &GroupRef,
     args: &CreateArgs,
-    flags: &CreateFlags,
 ) -> Result<(), Failure> {
     let (connection, options) = (&args.connection, args.connection.options());
-    groups::check_port(group, flags.port.unwrap_or_default(), &options).await?;
+    groups::check_port(group, args.port.unwrap_or_default(), &options).await?;
     let config = groups::create(group, &args.members, &args.nodes, &options).await?;
     let (group_id, nodes) = (config.group_id, members_text(&config.members));
     let noun = if config.members.len() == 1 {
@@ -158,10 +187,10 @@ async fn create_by_hand(
     };
     let printed = print_response("create", connection.json, &BootstrapResponse {}, &text);
     if let Some(directory) = directory {
-        apply_settings(directory, group, flags).await?;
+        apply_settings(directory, group, args).await?;
     }
     // With a directory, `apply_settings` has set the port already. Both `await_port` and `set_port` return the message to print.
-    match (flags.port, directory) {
+    match (args.port, directory) {
         (Some(port), Some(_)) => {
             print_port_message(args, &await_port(group, port, connection).await?)
         }
@@ -175,10 +204,10 @@ async fn create_by_hand(
 async fn apply_settings(
     directory: &Directory,
     group: &GroupRef,
-    flags: &CreateFlags,
+    args: &CreateArgs,
 ) -> Result<(), Failure> {
     let is_listed = directory.wait_until_listed(group).await;
-    if flags.policy.is_empty() && flags.port.is_none() {
+    if args.policy.is_empty() && args.port.is_none() {
         return Ok(());
     }
     if !is_listed {
@@ -190,7 +219,7 @@ async fn apply_settings(
         });
     }
     let changed = directory
-        .update_group(flags.policy.to_update_request(group, flags.port))
+        .update_group(args.policy.to_update_request(group, args.port))
         .await?;
     print_warnings(&changed.warnings);
     Ok(())

@@ -16,7 +16,7 @@ use crate::cli::output::{print_line, print_response};
 use crate::cli::record_text::{
     group_title, line_per_group, placement_text, print_changed, time_until,
 };
-use crate::cli::{ConnectionArgs, DeleteArgs, Failure};
+use crate::cli::{ConnectionArgs, Failure};
 
 /// The arguments of `multiraft group undelete`.
 #[derive(Debug, Args)]
@@ -37,7 +37,7 @@ pub(crate) struct UndeleteArgs {
 }
 
 /// The flag `--force` of the subcommands that free a group's name.
-#[derive(Debug, Clone, Copy, Default, Args)]
+#[derive(Debug, Args)]
 pub(crate) struct ForceArgs {
     /// Free the name of a group that has no quorum, in a cluster with a directory.
     ///
@@ -46,9 +46,26 @@ pub(crate) struct ForceArgs {
     pub force: bool,
 }
 
-/// The flags of `multiraft group delete` for a cluster with a directory.
-#[derive(Debug, Default, Args)]
-pub(crate) struct DeleteFlags {
+/// The arguments of `multiraft group delete`.
+#[derive(Debug, Args)]
+#[command(
+    after_long_help = "In a cluster with a directory, the group commits its deletion and then frees its name. Its data is kept \
+    for a day, and `group undelete` brings it back.\n\n\
+    Without a directory, the data is deleted at once. Any node of the group accepts the request, but a witness \
+    needs the group's id instead of its name. \
+    At least one voter must also be reachable from this host.\n\n\
+    Example:\n  multiraft group delete orders --confirm orders"
+)]
+pub(crate) struct DeleteArgs {
+    /// The name or id of the group.
+    #[arg(value_name = "GROUP", value_parser = parse_group)]
+    group: GroupRef,
+    /// The group's name or id again, to confirm the deletion of its data.
+    #[arg(long, value_name = "GROUP", value_parser = parse_group)]
+    confirm: Option<GroupRef>,
+    /// How to reach a node of the group.
+    #[command(flatten)]
+    connection: ConnectionArgs,
     /// Delete the data at once, instead of after a day.
     #[arg(long)]
     now: bool,
@@ -57,7 +74,7 @@ pub(crate) struct DeleteFlags {
 }
 
 /// Deletes a group. A cluster with a directory keeps the data for a day, unless `--now` is given.
-pub(super) async fn delete(args: DeleteArgs, flags: DeleteFlags) -> Result<(), Failure> {
+pub(super) async fn delete(args: DeleteArgs) -> Result<(), Failure> {
     let (group, options, json) = (&args.group, args.connection.options(), args.connection.json);
     if args.confirm.as_ref() != Some(group) {
         return Err(Failure::usage(format!(
@@ -68,8 +85,8 @@ pub(super) async fn delete(args: DeleteArgs, flags: DeleteFlags) -> Result<(), F
     if let Some(directory) = Directory::find("delete", &options).await? {
         let request = DeleteGroupRequest {
             group: group.to_string(),
-            is_immediate: flags.now,
-            is_forced: flags.force_flag.force,
+            is_immediate: args.now,
+            is_forced: args.force_flag.force,
         };
         let changed = directory.delete_group(request).await?;
         // A record in the state `Deleted` still has its data.

@@ -19,23 +19,31 @@ use crate::cli::status_table::{
     size_and_quota,
 };
 use crate::cli::table::{fitted, table};
-use crate::cli::{Failure, GroupListArgs, escape, status_commands};
+use crate::cli::{ConnectionArgs, Failure, escape, status_commands};
 
 /// A group's record in the directory, and the status of its most up-to-date replica if any has responded.
 type Row<'a> = (GroupRecord, Option<&'a GroupStatus>);
 
-/// The flags of `multiraft group list` that need a directory.
-#[derive(Debug, Default, Args)]
-pub(crate) struct ListFlags {
+/// The arguments of `multiraft group list`.
+#[derive(Debug, Args)]
+#[command(
+    after_long_help = "An enrolled endpoint lists all groups of its cluster, with their states and policies. Without a \
+    directory, the list has the groups of the endpoints.\n\n\
+    Example:\n  multiraft group list --endpoint a:8080,b:8080,c:8080"
+)]
+pub(crate) struct ListArgs {
     /// Include the deleted groups whose data is still kept.
     #[arg(long)]
     deleted: bool,
+    /// How to reach the nodes whose groups are listed.
+    #[command(flatten)]
+    connection: ConnectionArgs,
 }
 
-pub(super) async fn list(args: GroupListArgs, flags: ListFlags) -> Result<(), Failure> {
+pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
     let options = args.connection.options();
     // `--deleted` needs a directory, so a failure to reach it is then an error.
-    let directory = if flags.deleted {
+    let directory = if args.deleted {
         Directory::connect("list", &options).await?
     } else if let Some(directory) = Directory::if_any("list", &options).await {
         directory
@@ -44,7 +52,7 @@ pub(super) async fn list(args: GroupListArgs, flags: ListFlags) -> Result<(), Fa
     };
     let request = ListGroupsRequest {
         groups: Vec::new(),
-        with_deleted: flags.deleted,
+        with_deleted: args.deleted,
         with_purged: false,
     };
     let mut listing = directory.list(request).await?;

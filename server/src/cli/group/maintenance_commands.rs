@@ -6,7 +6,7 @@ use multiraft_server_client::Client;
 use crate::cli::output::{print_note, print_response};
 use crate::cli::{Failure, ReplicaArgs, TransferArgs};
 
-pub(in crate::cli) async fn transfer(args: TransferArgs) -> Result<(), Failure> {
+pub(super) async fn transfer(args: TransferArgs) -> Result<(), Failure> {
     let (client, group_id) =
         Client::connect_to_replica(&args.connection.options(), &args.group).await?;
     let mut admin = client.admin();
@@ -49,7 +49,7 @@ async fn connect_to_replica(
     Ok((client, group_id))
 }
 
-pub(in crate::cli) async fn snapshot(args: ReplicaArgs) -> Result<(), Failure> {
+pub(super) async fn snapshot(args: ReplicaArgs) -> Result<(), Failure> {
     let (client, group_id) = connect_to_replica("snapshot", &args).await?;
     let request = client.request(MakeSnapshotRequest { group_id });
     let response = client
@@ -62,7 +62,7 @@ pub(in crate::cli) async fn snapshot(args: ReplicaArgs) -> Result<(), Failure> {
     print_response("snapshot", args.node.connection.json, &response, &text)
 }
 
-pub(in crate::cli) async fn compact_log(args: ReplicaArgs) -> Result<(), Failure> {
+pub(super) async fn compact_log(args: ReplicaArgs) -> Result<(), Failure> {
     let (client, group_id) = connect_to_replica("compact-log", &args).await?;
     let request = client.request(CompactLogRequest { group_id });
     let response = client

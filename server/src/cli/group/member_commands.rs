@@ -11,7 +11,7 @@ use multiraft_server_client::{Client, GroupRef, groups};
 use crate::cli::output::print_response;
 use crate::cli::{AddArgs, Failure, JoinArgs, LeaveArgs, MemberArgs, consent};
 
-pub(in crate::cli) async fn promote(args: MemberArgs) -> Result<(), Failure> {
+pub(super) async fn promote(args: MemberArgs) -> Result<(), Failure> {
     let (client, group_id) =
         Client::connect_to_replica(&args.connection.options(), &args.group).await?;
     let request = client.request(PromoteMemberRequest {
@@ -26,7 +26,7 @@ pub(in crate::cli) async fn promote(args: MemberArgs) -> Result<(), Failure> {
     print_response("promote", args.connection.json, &response, &text)
 }
 
-pub(in crate::cli) async fn demote(args: MemberArgs) -> Result<(), Failure> {
+pub(super) async fn demote(args: MemberArgs) -> Result<(), Failure> {
     let (client, group_id) =
         Client::connect_to_replica(&args.connection.options(), &args.group).await?;
     let risks = consent::removal_risks(&client, group_id, Some(args.node)).await;
@@ -42,7 +42,7 @@ pub(in crate::cli) async fn demote(args: MemberArgs) -> Result<(), Failure> {
     print_response("demote", args.connection.json, &response, &text)
 }
 
-pub(in crate::cli) async fn remove(args: MemberArgs) -> Result<(), Failure> {
+pub(super) async fn remove(args: MemberArgs) -> Result<(), Failure> {
     let (client, group_id) =
         Client::connect_to_replica(&args.connection.options(), &args.group).await?;
     let risks = consent::removal_risks(&client, group_id, Some(args.node)).await;
@@ -56,7 +56,7 @@ pub(in crate::cli) fn membership_text(group: &GroupRef, members: &[MemberConfig]
     format!("the members of group {group} are {}", members_text(members))
 }
 
-pub(in crate::cli) async fn add(args: AddArgs) -> Result<(), Failure> {
+pub(super) async fn add(args: AddArgs) -> Result<(), Failure> {
     let (client, group_id) =
         Client::connect_to_replica(&args.connection.options(), &args.group).await?;
     let (raft_address, role) = (args.raft_address.as_deref(), args.role.into());
@@ -66,7 +66,7 @@ pub(in crate::cli) async fn add(args: AddArgs) -> Result<(), Failure> {
     print_response("add", args.connection.json, &JoinResponse {}, &text)
 }
 
-pub(in crate::cli) async fn join(args: JoinArgs) -> Result<(), Failure> {
+pub(super) async fn join(args: JoinArgs) -> Result<(), Failure> {
     let client = args.node.connect("join").await?;
     // If the cluster has a metadata group (its directory), `adopt_for_join` registers the joining node and the other members there.
     adopt_for_join(&client, &args.members, &args.node.connection.options()).await?;
@@ -81,7 +81,7 @@ pub(in crate::cli) async fn join(args: JoinArgs) -> Result<(), Failure> {
     print_response("join", args.node.connection.json, &response, &text)
 }
 
-pub(in crate::cli) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
+pub(super) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
     let client = args.node.connect("leave").await?;
     // `group_id_or_left` also resolves the name of a group that the node has already left, so that the command can be repeated.
     let group_id = client.group_id_or_left(&args.group).await?;

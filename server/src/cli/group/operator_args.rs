@@ -9,6 +9,8 @@ use multiraft_proto::node::member_config::Role;
 use multiraft_server_client::GroupRef;
 use multiraft_server_service::config::values::parse_group;
 
+use super::backup_commands::BumpArgs;
+use super::replace::ReplaceArgs;
 use crate::cli::{ConnectionArgs, NodeArgs, SourceArgs};
 
 /// The arguments of `multiraft group transfer`.
@@ -211,4 +213,8 @@ pub struct ImportArgs {
     /// How to reach the nodes that host the new group.
     #[command(flatten)]
     pub connection: ConnectionArgs,
+    #[command(flatten)]
+    pub(super) bump: BumpArgs,
+    #[command(flatten)]
+    pub(super) replacement: ReplaceArgs,
 }

@@ -11,7 +11,7 @@ use crate::cli::record_text::nodes_text;
 use crate::cli::status_table::role_text;
 use crate::cli::{Failure, RecoverArgs};
 
-pub(in crate::cli) async fn recover_quorum(args: RecoverArgs) -> Result<(), Failure> {
+pub(super) async fn recover_quorum(args: RecoverArgs) -> Result<(), Failure> {
     let survivors = args.survivors.iter().copied().collect();
     let recovery = Recovery::prepare(&args.group, &survivors, &args.connection.options()).await?;
     let plan = &recovery.plan;

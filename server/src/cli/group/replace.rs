@@ -10,14 +10,14 @@ use multiraft_server_client::import::Importer;
 use multiraft_server_client::import::takeover::{REVISION_GAP, Takeover, Target};
 use multiraft_server_service::config::values::parse_group;
 
-use super::backup_commands::{BumpArgs, upload};
+use super::backup_commands::upload;
 use crate::cli::parsers::check_confirmed;
 use crate::cli::progress::show_progress;
 use crate::cli::record_text::{line_per_group, placement_text, print_changed};
 use crate::cli::{Failure, ImportArgs};
 
 /// The flags of `group import` for a replacement.
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Clone, Args)]
 pub(crate) struct ReplaceArgs {
     /// Replace the data of the existing group GROUP.
     ///
@@ -36,21 +36,17 @@ pub(crate) struct ReplaceArgs {
     force: bool,
 }
 
-pub(super) async fn replace(
-    args: ImportArgs,
-    bump: BumpArgs,
-    flags: ReplaceArgs,
-) -> Result<(), Failure> {
+pub(super) async fn replace(args: ImportArgs) -> Result<(), Failure> {
     let group = &args.group;
-    check_confirmed(group, flags.confirm.as_ref())?;
+    check_confirmed(group, args.replacement.confirm.as_ref())?;
     // The new group starts at least `REVISION_GAP` above the old group's highest revision, so that clients never see a revision twice.
-    let bump_revision = bump.amount()?.max(REVISION_GAP);
+    let bump_revision = args.bump.amount()?.max(REVISION_GAP);
     let source = args.source.source()?;
     let mut directory = Directory::connect("import", &args.connection.options()).await?;
     let (old_group, _cluster_id) = directory.group(group).await?;
     let takeover = Takeover {
         target: Target::Live(old_group.clone()),
-        is_forced: flags.force,
+        is_forced: args.replacement.force,
     };
     // `Takeover` also serves the restore of a backup, which knows a revision that the old group has reached. An import knows none, so it
     // passes 0, and only the revisions that the cluster reports count.

@@ -15,7 +15,7 @@ use crate::cli::output::print_response;
 use crate::cli::record_text::{
     group_title, line_per_group, print_changed, print_warnings, setting_texts,
 };
-use crate::cli::{ConnectionArgs, Failure, RenameArgs, consent};
+use crate::cli::{ConnectionArgs, Failure, consent};
 
 /// The arguments of `multiraft group set`.
 #[derive(Debug, Args)]
@@ -141,7 +141,26 @@ fn port_message(group: &GroupRef, port: u16, addresses: &[String]) -> Result<Str
     ))
 }
 
-pub(super) async fn rename(args: RenameArgs, force_flag: ForceArgs) -> Result<(), Failure> {
+/// The arguments of `multiraft group rename`.
+#[derive(Debug, Args)]
+#[command(
+    after_long_help = "The old name stops selecting the group. The group's id always selects it.\n\n\
+    Examples:\n  multiraft group rename 7 orders\n  multiraft group rename orders bills"
+)]
+pub(crate) struct RenameArgs {
+    /// The name or id of the group.
+    #[arg(value_name = "GROUP", value_parser = parse_group)]
+    group: GroupRef,
+    /// The new name.
+    name: String,
+    /// How to reach a node of the group.
+    #[command(flatten)]
+    connection: ConnectionArgs,
+    #[command(flatten)]
+    force_flag: ForceArgs,
+}
+
+pub(super) async fn rename(args: RenameArgs) -> Result<(), Failure> {
     let (options, json) = (args.connection.options(), args.connection.json);
     let renamed_text = |group_id: u32| format!("group {group_id} is called {}", args.name);
     let Some(directory) = Directory::find("rename", &options).await? else {
@@ -156,7 +175,7 @@ pub(super) async fn rename(args: RenameArgs, force_flag: ForceArgs) -> Result<()
     let request = UpdateGroupRequest {
         group: args.group.to_string(),
         name: Some(args.name.clone()),
-        is_forced: force_flag.force,
+        is_forced: args.force_flag.force,
         ..UpdateGroupRequest::default()
     };
     let changed = directory.update_group(request).await?;

@@ -152,7 +152,7 @@ pub struct DelArgs {
     A request is put KEY VALUE, get KEY or del KEY. An unquoted VALUE is the rest of the argument. `get` and `del` also take \
     --prefix, --from-key, or the end of a range after a quoted key.\n\n\
     Keys, values and numbers can be quoted as in etcdctl. Double quotes take Go's escapes, so \"\\\"a\\\"\" is a key with \
-    quotes. If an argument has two possible meanings, a note on standard error says how it was read.\n\n\
+    quotes.\n\n\
     Examples:\n  \
     multiraft kv txn --if 'version(owner) = 0' --then 'put owner me' --else 'get owner'\n  \
     multiraft kv txn --if 'mod(\"a b\") < \"7\"' --then 'del \"a b\"'"

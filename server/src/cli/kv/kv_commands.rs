@@ -31,7 +31,7 @@ pub(super) const NO_UPPER_BOUND: &[u8] = b"\0";
 /// The lowest possible key, because etcd's API has no empty key. The range from here to `NO_UPPER_BOUND` has all keys.
 pub(super) const LOWEST_KEY: &[u8] = b"\0";
 
-pub(in crate::cli) fn bytes_of(text: OsString) -> Bytes {
+fn bytes_of(text: OsString) -> Bytes {
     Bytes::from(text.into_encoded_bytes())
 }
 
@@ -79,7 +79,7 @@ fn read_value() -> Result<Bytes, Failure> {
     Ok(value.into())
 }
 
-pub(in crate::cli) async fn put(args: PutArgs) -> Result<(), Failure> {
+pub(super) async fn put(args: PutArgs) -> Result<(), Failure> {
     let key = bytes_of(args.key);
     let value = match args.value {
         Some(value) => bytes_of(value),
@@ -100,7 +100,7 @@ pub(in crate::cli) async fn put(args: PutArgs) -> Result<(), Failure> {
 pub(super) async fn get(args: GetArgs) -> Result<(), Failure> {
     let request = range_request(&args);
     let (key, is_single_key) = (request.key.clone(), request.range_end.is_empty());
-    let response = read("get", &args.keys, request).await?;
+    let response = connect(&args.keys).await?.read("get", request).await?;
     if !is_single_key || args.keys.connection.json || args.count_only || args.keys_only {
         print_range(&args, &response)?;
     } else if let Some(kv) = response.kvs.first() {
@@ -117,7 +117,7 @@ pub(super) async fn get(args: GetArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(in crate::cli) fn range_request(args: &GetArgs) -> RangeRequest {
+fn range_request(args: &GetArgs) -> RangeRequest {
     let (key, range_end) = optional_key_range(args.key.clone(), args.end.clone(), args.prefix);
     RangeRequest {
         key,
@@ -131,7 +131,7 @@ pub(in crate::cli) fn range_request(args: &GetArgs) -> RangeRequest {
     }
 }
 
-pub(in crate::cli) fn print_range(args: &GetArgs, response: &RangeResponse) -> Result<(), Failure> {
+fn print_range(args: &GetArgs, response: &RangeResponse) -> Result<(), Failure> {
     if args.keys.connection.json {
         print_line(&json_line("get", response)?)
     } else if args.count_only {
@@ -143,16 +143,7 @@ pub(in crate::cli) fn print_range(args: &GetArgs, response: &RangeResponse) -> R
     }
 }
 
-/// Connects and runs a range request. `what` names the command in errors.
-pub(in crate::cli) async fn read(
-    what: &'static str,
-    keys: &KeyArgs,
-    request: RangeRequest,
-) -> Result<RangeResponse, Failure> {
-    Ok(connect(keys).await?.read(what, request).await?)
-}
-
-pub(in crate::cli) async fn del(args: DelArgs) -> Result<(), Failure> {
+pub(super) async fn del(args: DelArgs) -> Result<(), Failure> {
     let (key, range_end) = key_range(bytes_of(args.key), args.end.map(bytes_of), args.prefix);
     let mut client = connect(&args.keys).await?;
     let request = DeleteRangeRequest {

@@ -11,7 +11,7 @@ use crate::cli::{ConnectionArgs, NodeArgs};
 
 /// The positional alternative to `--node`. The struct that declares `--node` must name its field `id`, to which `conflicts_with`
 /// refers.
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Args)]
 pub(crate) struct PositionalNode {
     /// The id of the node, instead of --node.
     #[arg(value_name = "NODE", conflicts_with = "id", value_parser = value_parser!(u32).range(1..))]
@@ -39,14 +39,6 @@ pub(crate) struct NodeModeArgs {
 }
 
 impl NodeModeArgs {
-    pub(crate) fn new(node: u32, connection: ConnectionArgs) -> Self {
-        Self {
-            positional: PositionalNode::default(),
-            id: Some(node),
-            connection,
-        }
-    }
-
     /// Returns the node id, in whichever of the two forms it was given.
     pub(super) fn node(&self) -> u32 {
         self.positional
@@ -55,37 +47,25 @@ impl NodeModeArgs {
     }
 }
 
-/// The nodes of `multiraft node status`.
-#[derive(Debug, Default, Args)]
-pub(crate) struct NodeList {
+/// The arguments of `multiraft node status`.
+#[derive(Debug, Args)]
+#[command(after_long_help = "Example:\n  multiraft node status --endpoint a:8080,b:8080,c:8080")]
+pub struct NodeStatusArgs {
     /// The ids of the nodes to show, instead of --node.
     #[arg(value_name = "NODE", value_delimiter = ',', value_parser = value_parser!(u32).range(1..))]
-    nodes: Vec<u32>,
+    pub nodes: Vec<u32>,
     /// The ids of the nodes to show instead of the endpoints, separated by commas.
     ///
     /// An enrolled endpoint reaches every node of its cluster.
     #[arg(long = "node", value_name = "NODE", value_delimiter = ',', value_parser = value_parser!(u32).range(1..))]
-    ids: Vec<u32>,
-}
-
-impl NodeList {
-    /// Returns the positional ids, followed by those in `--node`.
-    pub(super) fn ids(self) -> Vec<u32> {
-        [self.nodes, self.ids].concat()
-    }
-}
-
-/// The arguments of `multiraft node status`.
-#[derive(Debug, Clone, Args)]
-#[command(after_long_help = "Example:\n  multiraft node status --endpoint a:8080,b:8080,c:8080")]
-pub struct NodeStatusArgs {
+    pub ids: Vec<u32>,
     /// How to reach the nodes.
     #[command(flatten)]
     pub connection: ConnectionArgs,
 }
 
 /// The arguments of `multiraft node drain`.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Args)]
 #[command(
     after_long_help = "A drained node keeps serving, and can be elected again when another leader fails. For a rolling \
     restart, drain a node, restart it, and wait until it has caught up. Then continue with the next \
@@ -94,6 +74,8 @@ pub struct NodeStatusArgs {
     Example:\n  multiraft node drain 3 --endpoint a:8080"
 )]
 pub struct DrainArgs {
+    #[command(flatten)]
+    pub positional: PositionalNode,
     /// The node to drain.
     #[command(flatten)]
     pub node: NodeArgs,

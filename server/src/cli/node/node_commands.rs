@@ -53,7 +53,7 @@ fn mode_lines(changed: &Changed) -> String {
 }
 
 /// Marks a node as leaving. Without `--no-wait`, waits until its replicas have moved and it is retired.
-pub(in crate::cli) async fn decommission(
+pub(super) async fn decommission(
     Decommission { node: args, wait }: Decommission,
 ) -> Result<(), Failure> {
     let (what, options) = ("node decommission", args.connection.options());
@@ -123,7 +123,8 @@ async fn remove_from_groups(node: u32, connection: &ConnectionArgs) -> Result<()
 }
 
 /// Transfers all leaderships away from a node. Fails if the node still leads a group, so that a script does not go on to stop it.
-pub(in crate::cli) async fn drain(args: DrainArgs) -> Result<(), Failure> {
+pub(super) async fn drain(mut args: DrainArgs) -> Result<(), Failure> {
+    args.node.id = args.positional.or_flag(args.node.id);
     let client = args.node.connect("drain").await?;
     let mut admin = client.admin();
     let response = admin.drain(client.request(DrainRequest {}));

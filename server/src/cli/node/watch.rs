@@ -96,13 +96,13 @@ impl Watch {
 }
 
 /// Returns a parser that accepts both names of each kind of event, such as `LeaderUpdated` and `leader_updated`.
-pub(crate) fn kind_parser() -> PossibleValuesParser {
+fn kind_parser() -> PossibleValuesParser {
     let names = KINDS.into_iter().zip(FIELD_NAMES);
     PossibleValuesParser::new(names.map(|(kind, field)| PossibleValue::new(kind).alias(field)))
 }
 
 /// Parses a timestamp, or a duration that is counted back from the current time.
-pub(crate) fn parse_since(text: &str) -> Result<Timestamp, String> {
+fn parse_since(text: &str) -> Result<Timestamp, String> {
     if let Ok(time) = text.parse() {
         return Ok(time);
     }

@@ -363,7 +363,7 @@ impl<B: Backend> Kv for KvService<B> {
     async fn txn(&self, request: Request<TxnRequest>) -> Reply<TxnResponse> {
         let (service, group, credentials) = self.enter(&request)?;
         let request = request.into_inner();
-        check_txn_within(&request, service.gate.settings().max_txn_ops).map_err(refused)?;
+        check_txn_within(&request, service.gate.config().max_txn_ops).map_err(refused)?;
         let read =
             |is_serializable| service.read_only_txn(group, &credentials, &request, is_serializable);
         // `Consultation::of` returns the consistency that a read-only transaction needs, and `None` for one that writes.

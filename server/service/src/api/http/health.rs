@@ -234,7 +234,7 @@ pub(super) fn as_json(health: Result<(), Status>) -> Response {
 /// group, or if the replica still awaits its state.
 async fn livez<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Response {
     let group = group_of(&gate, &request);
-    let group = group.unwrap_or(gate.backend().routes().default);
+    let group = group.unwrap_or(gate.config().default_group_id());
     let uri = request.uri().clone();
     checks::page(&gate, group, &uri).await
 }

@@ -190,7 +190,7 @@ impl<B: Backend> Gate<B> {
 
     /// Returns the value of `--default-group`. Fails if that is `none`.
     pub(crate) fn configured_default(&self) -> Result<GroupRef, Status> {
-        self.settings().default_group.clone().ok_or_else(|| {
+        self.config().default_group.clone().ok_or_else(|| {
             Status::invalid_argument(format!(
                 "multiraft: the request selects no group, and this node has no default: use the group's port or host name, or \
                  metadata {GROUP_METADATA}"

@@ -69,7 +69,7 @@ impl<B: Backend> Gate<B> {
         if let format @ 2.. = format_of(&request) {
             Box::pin(self.await_format(group, format)).await?;
         }
-        let max_bytes = self.settings().max_request_bytes;
+        let max_bytes = self.config().max_request_bytes;
         let is_repeatable = matches!(request, command::Request::LeaseRenew(_));
         let command = encode_within(caller, request, max_bytes).map_err(refused)?;
         // The request's trace records that the admission checks end here.

@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 
 use super::HostBackend;
 use super::peers::inquire;
-use crate::config::{Config, NO_GROUP, NodeSettings};
+use crate::config::Config;
 use crate::groups::checked_file;
 
 /// The file in the data directory. It holds an encoded [`PeerResponse`], followed by its CRC-32.
@@ -41,6 +41,27 @@ pub(crate) fn client_address(entry: &Entry) -> Option<PeerAddress> {
     let port = u16::try_from(entry.port).ok().filter(|port| *port > 0)?;
     let host = entry.host.clone();
     Some(PeerAddress { host, port })
+}
+
+/// Returns this node's entry, without its client address.
+fn own_entry(config: &Config) -> Entry {
+    let mut entry = Entry {
+        node: config.node.get(),
+        domains: config.group_domains.clone(),
+        default_group: config.default_group_id().0,
+        port_offset: config.group_port_offset.into(),
+        ..Entry::default()
+    };
+    if let Some(GroupRef::Name(name)) = &config.default_group {
+        entry.default_name.clone_from(name);
+    }
+    // A node that runs in place of an etcd member also advertises that member's name and URLs.
+    if let Some(member) = config.mode.member() {
+        entry.peer_urls.clone_from(&member.peer_urls);
+        entry.name.clone_from(&member.name);
+        entry.client_urls.clone_from(&member.client_urls);
+    }
+    entry
 }
 
 /// The client address and the routing settings of this node and of each known peer.
@@ -63,30 +84,9 @@ impl AddressBook {
             Vec::new()
         });
         Self {
-            own: Entry {
-                node: config.node.get(),
-                domains: config.group_domains.clone(),
-                default_group: config.default_group.0,
-                ..Entry::default()
-            },
+            own: own_entry(config),
             peers: Mutex::new(entries.into_iter().map(|e| (e.node, e)).collect()),
             path,
-        }
-    }
-
-    /// Completes this node's entry from its settings.
-    pub fn complete_own_entry(&mut self, settings: &NodeSettings) {
-        self.own.port_offset = settings.group_port_offset.into();
-        (self.own.default_group, self.own.default_name) = match &settings.default_group {
-            Some(GroupRef::Id(group)) => (group.0, String::new()),
-            Some(GroupRef::Name(name)) => (NO_GROUP.0, name.clone()),
-            None => (NO_GROUP.0, String::new()),
-        };
-        // A node that runs in place of an etcd member also advertises that member's name and URLs.
-        if let Some(member) = settings.mode.member() {
-            self.own.peer_urls.clone_from(&member.peer_urls);
-            self.own.name.clone_from(&member.name);
-            self.own.client_urls.clone_from(&member.client_urls);
         }
     }
 
@@ -156,9 +156,7 @@ impl AddressBook {
 impl HostBackend {
     /// Returns the entries of all peers, connected or not.
     pub(crate) fn peer_entries(&self) -> BTreeMap<u32, Entry> {
-        if let Some(transport) = &self.transport {
-            self.address_book.record_addresses(transport);
-        }
+        self.address_book.record_addresses(&self.transport);
         self.address_book.peers.lock().clone()
     }
 
@@ -176,9 +174,7 @@ impl HostBackend {
 
     /// Keeps the address book and its file up to date, until the future is dropped.
     pub(crate) async fn maintain_address_book(&self) {
-        let Some(transport) = &self.transport else {
-            return;
-        };
+        let transport = &self.transport;
         let (book, mut requests) = (&self.address_book, JoinSet::new());
         let mut saved_entries = book.peers.lock().values().cloned().collect();
         let mut last_save_succeeded = true;

@@ -115,15 +115,13 @@ impl HostBackend {
         }
         let requested_at = Instant::now();
         let (sender, receiver) = oneshot::channel();
-        if let Some(transport) = &self.transport {
-            let (GroupId(group), Index(needed)) = (group, needed);
-            let request = LeaseRequest { group, needed, id };
-            self.lease_batches
-                .push(transport, leader, (request, sender));
-        } else {
-            // Without a transport the leader cannot be asked, so the local estimate below applies.
-            sender.send(None).ok();
-        }
+        let request = LeaseRequest {
+            group: group.0,
+            needed: needed.0,
+            id,
+        };
+        self.lease_batches
+            .push(&self.transport, leader, (request, sender));
         let response_if_supported = receiver.await.ok()?;
         let Some(response) = response_if_supported else {
             // The leader runs an older version that does not know the request. This replica therefore estimates the time itself.

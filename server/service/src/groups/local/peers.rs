@@ -81,8 +81,8 @@ impl HostBackend {
             is_probe: true,
             ..PeerRequest::default()
         };
-        let (transport, probe) = (self.transport.as_ref()?, probe.encode_to_vec());
-        transport
+        let probe = probe.encode_to_vec();
+        self.transport
             .round_trip(peer, address, &probe, TIMEOUT)
             .await
             .ok()

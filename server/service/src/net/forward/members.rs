@@ -49,7 +49,7 @@ impl Forwarder {
             // A member is near if it is in this node's zone (failure domain). If the member or the group has no record, a Raft
             // connection to the member counts instead.
             let is_near = match node_record {
-                Some(peer) if record.is_some() => peer.zone == gate.settings().zone,
+                Some(peer) if record.is_some() => peer.zone == gate.config().zone,
                 _ => self.replicas().connected().contains(&node),
             };
             MemberFacts {

@@ -37,7 +37,6 @@ enum PollOutcome {
 impl Node {
     /// Waits until a peer has recovered the group without this member. Returns the peer's address if a poll has revealed the
     /// recovery, and `None` if a Raft message has.
-    #[doc(hidden)]
     pub async fn left_out(&self) -> Option<PeerAddress> {
         let mut polls = FuturesUnordered::new();
         // The set starts with this node's own id, so that the node never polls itself.

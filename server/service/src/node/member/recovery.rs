@@ -58,7 +58,6 @@ impl SnapshotOut for HashingWriter {
 }
 
 /// Verifies a whole etcd database, and returns the hash of the state with which a group would begin. The call blocks.
-#[doc(hidden)]
 pub fn restored_digest(database: &Path) -> io::Result<[u8; 32]> {
     let mut out = HashingWriter::default();
     Database(database.to_owned()).write_to(&mut out)?;
@@ -88,7 +87,6 @@ impl Node {
     ///
     /// The node must have started without connections to its peers, because the old cluster may still have a leader. That leader
     /// would prevent the recovery. Or this node, if it runs on a copy of a member's data, would depose that leader.
-    #[doc(hidden)]
     pub async fn force_new_cluster(&self) -> Result<(), Status> {
         let (host, group, own) = (&self.parts.host, EtcdMember::GROUP, self.parts.about.node);
         let mut has_started_recovery = false;

@@ -2,41 +2,38 @@
 
 use super::*;
 
-/// The key, the operator and the operand that are sent, and a `!` if there is a note.
+/// The key, the operator and the operand that are sent.
 fn comparison(text: &str) -> String {
-    let Parsed { meaning, note } = read_compare(text).unwrap();
-    let (target, operand) = match meaning.target_union.clone().unwrap() {
+    let compare = parse_compare(text).unwrap();
+    let (target, operand) = match compare.target_union.clone().unwrap() {
         TargetUnion::Value(value) => (CompareTarget::Value, in_backticks(&value)),
         TargetUnion::Version(number) => (CompareTarget::Version, number.to_string()),
         TargetUnion::CreateRevision(number) => (CompareTarget::Create, number.to_string()),
         TargetUnion::ModRevision(number) => (CompareTarget::Mod, number.to_string()),
         TargetUnion::Lease(number) => (CompareTarget::Lease, number.to_string()),
     };
-    assert_eq!(meaning.target(), target, "{text}");
-    let (key, result) = (in_backticks(&meaning.key), meaning.result());
-    let mark = note.map_or("", |_| " !");
-    format!("{target:?} {key} {result:?} {operand}{mark}")
+    assert_eq!(compare.target(), target, "{text}");
+    let (key, result) = (in_backticks(&compare.key), compare.result());
+    format!("{target:?} {key} {result:?} {operand}")
 }
 
-/// The verb, the key, and the value or the range's end, and a `!` if there is a note.
+/// The verb, the key, and the value or the range's end.
 fn request(text: &str) -> String {
-    let Parsed { meaning, note } = read_request(text).unwrap();
-    let (subcommand, key, second) = match meaning {
+    let (subcommand, key, second) = match parse_request(text).unwrap().request.unwrap() {
         Request::RequestPut(put) => ("put", put.key, put.value),
         Request::RequestRange(get) => ("get", get.key, get.range_end),
         Request::RequestDeleteRange(del) => ("del", del.key, del.range_end),
         Request::RequestTxn(_) => panic!("{text}"),
     };
-    let mark = note.map_or("", |_| " !");
     format!(
-        "{subcommand} {} {}{mark}",
+        "{subcommand} {} {}",
         in_backticks(&key),
         in_backticks(&second)
     )
 }
 
 #[test]
-fn bare_words_keep_their_meaning_without_a_note() {
+fn bare_words_are_literal() {
     for (text, want) in [
         ("version(a b) != 3", "Version `a b` NotEqual 3"),
         ("value(k)=x = y", "Value `k` Equal `x = y`"),
@@ -61,7 +58,7 @@ fn bare_words_keep_their_meaning_without_a_note() {
 }
 
 #[test]
-fn comparisons_that_earlier_releases_refused_need_no_note() {
+fn comparisons_have_the_forms_of_etcdctl() {
     for (text, want) in [
         (r#"version("owner") = "0""#, "Version `owner` Equal 0"),
         (r#"ver("a) = (b") != "1""#, "Version `a) = (b` NotEqual 1"),
@@ -79,46 +76,46 @@ fn comparisons_that_earlier_releases_refused_need_no_note() {
 }
 
 #[test]
-fn ambiguous_comparisons_have_a_note() {
+fn only_a_wholly_quoted_word_of_a_comparison_is_unquoted() {
     for (text, want) in [
-        (r#"version("owner") = 0"#, "Version `owner` Equal 0 !"),
-        ("version('owner') = 0", "Version `owner` Equal 0 !"),
-        ("version( owner ) = 0", "Version `owner` Equal 0 !"),
-        (r#"version( " a" ) = 0"#, "Version ` a` Equal 0 !"),
-        (r#"version("\"a\"") = 0"#, r#"Version `"a"` Equal 0 !"#),
-        (r#"version("a) = 0"#, r#"Version `"a` Equal 0 !"#),
-        (r#"value(k) = "first""#, "Value `k` Equal `first` !"),
-        (r#"value(k) = "a" b"#, r#"Value `k` Equal `"a" b` !"#),
-        ("value(k) == first", "Value `k` Equal `first` !"),
-        ("value(k) <= a", r"Value `k` Less `a\u{0}` !"),
-        ("lease(k) = 10", "Lease `k` Equal 10 !"),
+        (r#"version("owner") = 0"#, "Version `owner` Equal 0"),
+        ("version('owner') = 0", "Version `owner` Equal 0"),
+        ("version( owner ) = 0", "Version `owner` Equal 0"),
+        (r#"version( " a" ) = 0"#, "Version ` a` Equal 0"),
+        (r#"version("\"a\"") = 0"#, r#"Version `"a"` Equal 0"#),
+        (r#"version("a) = 0"#, r#"Version `"a` Equal 0"#),
+        (r#"value(k) = "first""#, "Value `k` Equal `first`"),
+        (r#"value(k) = "a" b"#, r#"Value `k` Equal `"a" b`"#),
+        ("value(k) == first", "Value `k` Equal `first`"),
+        ("value(k) <= a", r"Value `k` Less `a\u{0}`"),
+        ("lease(k) = 10", "Lease `k` Equal 10"),
     ] {
         assert_eq!(comparison(text), want, "{text}");
     }
 }
 
 #[test]
-fn ambiguous_requests_have_a_note() {
+fn requests_take_quoted_words_and_ranges() {
     for (text, want) in [
-        (r#"put "a b" "c""#, "put `a b` `c` !"),
-        (r#"put  'a b'  "" "#, "put `a b` `` !"),
-        (r#"put "k" two words"#, "put `k` `two words` !"),
-        (r#"put k '"json"'"#, r#"put `k` `"json"` !"#),
-        (r#"put k "a" or "b""#, r#"put `k` `"a" or "b"` !"#),
-        (r#"put "a"b c"#, r#"put `"a"b` `c` !"#),
-        ("put k  two words", "put `k` ` two words` !"),
-        ("put k v --lease=1f", "put `k` `v --lease=1f` !"),
-        (r#"get "k""#, "get `k` `` !"),
-        (r#"get "k"#, r#"get `"k` `` !"#),
-        (r#"get "a" c"#, "get `a` `c` !"),
-        ("get a --prefix", "get `a` `b` !"),
-        (r#"get --prefix "a b""#, "get `a b` `a c` !"),
-        (r#"get "" --from-key"#, r"get `\u{0}` `\u{0}` !"),
-        ("del a --from-key", r"del `a` `\u{0}` !"),
-        (r#"del "a" "c d""#, "del `a` `c d` !"),
-        (r#"del "a --prefix""#, "del `a --prefix` `` !"),
-        ("del a c", "del `a c` `` !"),
-        ("del a --prev-kv", "del `a --prev-kv` `` !"),
+        (r#"put "a b" "c""#, "put `a b` `c`"),
+        (r#"put  'a b'  "" "#, "put `a b` ``"),
+        (r#"put "k" two words"#, "put `k` `two words`"),
+        (r#"put k '"json"'"#, r#"put `k` `"json"`"#),
+        (r#"put k "a" or "b""#, r#"put `k` `"a" or "b"`"#),
+        (r#"put "a"b c"#, r#"put `"a"b` `c`"#),
+        ("put k  two words", "put `k` ` two words`"),
+        ("put k v --lease=1f", "put `k` `v --lease=1f`"),
+        (r#"get "k""#, "get `k` ``"),
+        (r#"get "k"#, r#"get `"k` ``"#),
+        (r#"get "a" c"#, "get `a` `c`"),
+        ("get a --prefix", "get `a` `b`"),
+        (r#"get --prefix "a b""#, "get `a b` `a c`"),
+        (r#"get "" --from-key"#, r"get `\u{0}` `\u{0}`"),
+        ("del a --from-key", r"del `a` `\u{0}`"),
+        (r#"del "a" "c d""#, "del `a` `c d`"),
+        (r#"del "a --prefix""#, "del `a --prefix` ``"),
+        ("del a c", "del `a c` ``"),
+        ("del a --prev-kv", "del `a --prev-kv` ``"),
     ] {
         assert_eq!(request(text), want, "{text}");
     }
@@ -135,7 +132,7 @@ fn errors_say_what_to_write() {
         ("value(a) >= b", "no >= for values"),
         ("size(a) = 1", "cannot be compared"),
     ] {
-        let error = read_compare(text).unwrap_err();
+        let error = parse_compare(text).unwrap_err();
         assert!(error.contains(needle), "{text}: {error}");
     }
     for (text, needle) in [
@@ -149,7 +146,7 @@ fn errors_say_what_to_write() {
         (r#"del "a" b c"#, "--prefix"),
         (r#"del "a" "b"#, "--prefix"),
     ] {
-        let error = read_request(text).unwrap_err();
+        let error = parse_request(text).unwrap_err();
         assert!(error.contains(needle), "{text}: {error}");
     }
 }

@@ -141,8 +141,7 @@ impl<B: Backend> Session<B> {
         // This signal fires each second while the group is out of service on this node.
         let outage_signal = self.gate.alarm(self.group);
         // The timer checks four times per interval, so that a notification is at most a quarter of an interval late.
-        let mut progress_timer =
-            tokio::time::interval(self.gate.settings().watch_progress_interval / 4);
+        let mut progress_timer = tokio::time::interval(self.gate.config().progress_interval() / 4);
         progress_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut has_more_requests = true;
         let binding = Arc::clone(&self.binding);

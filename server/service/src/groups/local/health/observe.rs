@@ -23,7 +23,6 @@ use multiraft_transport::credentials::SEAT_STRIDE;
 
 use super::HostBackend;
 use super::host::observe_disk;
-use crate::config::Identity;
 use crate::groups::{Backend, NodeParts};
 
 // A *seat* is a machine's fixed number (`--seat`). With each new disk, the machine gets a new node id that is derived from its seat.
@@ -110,12 +109,11 @@ impl Lookups for NodeParts {
     ///
     /// The check needs a seat and a directory. The cluster is known to have a directory if the node has `--join` or is enrolled.
     fn check_seat(&self) -> Result<(), Unhealed> {
-        let (settings, records) = (self.gate.settings(), self.gate.backend().records());
-        match settings.identity {
-            Identity::Seat(_) if !settings.join.is_empty() || records.is_enrolled() => {
-                check_healed(&records.read(), self.about.node.get())
-            }
-            Identity::Seat(_) | Identity::Node(_) => Ok(()),
+        let (config, records) = (self.gate.config(), self.gate.backend().records());
+        if config.has_seat && (!config.join.is_empty() || records.is_enrolled()) {
+            check_healed(&records.read(), self.about.node.get())
+        } else {
+            Ok(())
         }
     }
 }

@@ -32,7 +32,7 @@ impl<B: Backend> Session<B> {
         self.pay(Cost::of_looking(self.watchers.len())).await;
         // `refresh` updates `self.position`.
         self.refresh().await?;
-        let (now, interval) = (Instant::now(), self.gate.settings().watch_progress_interval);
+        let (now, interval) = (Instant::now(), self.gate.config().progress_interval());
         let is_idle = |watcher: &Watcher| {
             watcher.wants_progress
                 && now - watcher.last_response >= interval

@@ -18,7 +18,7 @@ use crate::api::etcd::watch::WatchService;
 use crate::api::etcd::watch::dispatcher::Dispatchers;
 use crate::api::etcd::watch::watchers::Watcher;
 use crate::api::testing::connect;
-use crate::config::NodeSettings;
+use crate::config::Config;
 use crate::groups::testing::{GROUPS, GroupOfOne};
 
 async fn put(gate: &Gate<GroupOfOne>) {
@@ -144,7 +144,7 @@ async fn nobody_is_told_of_progress_below_the_revision_that_he_waits_for() {
     // The client has heard of revision 4 from a node that is ahead.
     let mut watcher = Watcher::new(&watch_k(5), 2);
     watcher.wants_progress = true;
-    let interval = NodeSettings::default().watch_progress_interval;
+    let interval = Config::default().progress_interval();
     watcher.last_response = watcher.last_response.checked_sub(interval).unwrap();
     session.watchers.insert(1, watcher);
     session.progress_request = Some(2);

@@ -1,12 +1,12 @@
-//! The entry points through which the `multiraft` program runs benchmarks. They may change in any release.
+//! The subcommands of `multiraft bench`, through which the program runs the benchmarks.
 
 use std::pin::Pin;
 
 use clap::{Args, Subcommand};
-use multiraft_server_client::{Error as ClientError, Options};
+use multiraft_server_client::Options;
 
-use crate::args::BenchArgs;
-use crate::{BenchError, Issuer, OutputFormat, fsync, kv, tenants};
+use crate::args::{BenchLogArgs, GroupsCommand};
+use crate::{Error, Issuer, OutputFormat, fsync, kv, start_groups, start_log, tenants};
 
 /// A future that runs a benchmark and prints its report.
 ///
@@ -17,6 +17,7 @@ pub type Running = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>;
 // `Connection` has the program's flags for endpoints and credentials.
 // This is not a doc comment, because clap would print a doc comment as the help text of `bench`.
 #[derive(Debug, Subcommand)]
+#[expect(missing_docs, reason = "clap prints doc comments as help texts")]
 pub enum Command<Connection: Args> {
     /// Measure how many appends share an fsync as the number of groups grows.
     ///
@@ -52,14 +53,25 @@ pub enum Command<Connection: Args> {
         #[command(flatten)]
         connection: Connection,
     },
+    /// Compare the shared log with a raw file on the same disk.
+    Log(BenchLogArgs),
+    /// The benchmarks of groups.
+    #[command(flatten)]
+    Groups(GroupsCommand),
 }
 
 impl<Connection: Args> Command<Connection> {
     /// Starts the benchmark. `client_options` converts the connection flags to a pair: the client's options, and `true` if the output
-    /// is JSON.
-    pub fn run(self, client_options: fn(&Connection) -> (Options, bool)) -> Running {
+    /// is JSON. `issuer` creates the nodes' certificates for `--tls`.
+    pub fn run(
+        self,
+        client_options: fn(&Connection) -> (Options, bool),
+        issuer: Issuer,
+    ) -> Running {
         match self {
             Self::Fsync(args) => fsync::start(args),
+            Self::Log(args) => start_log(args),
+            Self::Groups(command) => start_groups(command, issuer),
             Self::Kv { args, connection } => {
                 let (options, is_json) = client_options(&connection);
                 kv::start(args, options, OutputFormat::of_json_flag(is_json))
@@ -69,36 +81,5 @@ impl<Connection: Args> Command<Connection> {
                 tenants::start(args, options, OutputFormat::of_json_flag(is_json))
             }
         }
-    }
-}
-
-/// Starts a benchmark of the write-ahead log or of the Raft engine. Such a benchmark runs in this process and needs no server.
-/// `issuer` creates the nodes' certificates for `--tls`.
-#[inline(never)]
-pub fn run_local(args: BenchArgs, issuer: Issuer) -> Running {
-    Box::pin(crate::run_until_stopped(args, issuer))
-}
-
-/// Why a benchmark has failed: in the benchmark itself, in a call to a server, or while printing.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    #[error(transparent)]
-    Bench(#[from] BenchError),
-    #[error(transparent)]
-    Client(#[from] ClientError),
-    #[error("standard output: {0}")]
-    Output(std::io::Error),
-}
-
-impl Error {
-    pub(crate) fn usage(message: impl Into<String>) -> Self {
-        let message = message.into();
-        ClientError::Usage { message }.into()
-    }
-
-    /// Returns an error that is printed as `what: message`, where `what` is the command's name.
-    pub(crate) fn refused(what: &'static str, message: impl Into<String>) -> Self {
-        let message = message.into();
-        ClientError::Refused { what, message }.into()
     }
 }
