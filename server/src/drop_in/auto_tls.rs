@@ -1,13 +1,13 @@
 //! Creates the self-signed certificates with which `multiraft etcd` implements etcd's flags `--auto-tls` and `--peer-auto-tls`.
 //!
-//! A certificate is generated at a staging path, and then moved to the path that etcd uses. Release 0.1.2 of multiraft used the
-//! staging path as the final one. A certificate that is found there together with its key (a complete pair) is therefore reused.
+//! A certificate is generated at a staging path, and then moved to the path that etcd uses.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use multiraft_transport::{CertificateFiles, PemFile};
 
+use super::migrate;
 use crate::certs;
 use crate::cli::Failure;
 
@@ -16,8 +16,8 @@ use crate::cli::Failure;
 pub(super) struct SelfSigned {
     /// The final paths of the certificate and its key.
     pub files: CertificateFiles,
-    /// The staging path of the certificate. The key is beside it, with the extension `key`.
-    staged_certificate: PathBuf,
+    /// The folder in which the files are generated.
+    fixtures: PathBuf,
     hosts: Vec<String>,
     days: u16,
 }
@@ -43,10 +43,9 @@ impl SelfSigned {
             crl: None,
         };
         let days = years.saturating_mul(365);
-        let staged_certificate = dir.join(format!("{}.pem", flag.trim_start_matches('-')));
         Self {
             files,
-            staged_certificate,
+            fixtures: dir.to_owned(),
             hosts,
             days,
         }
@@ -55,34 +54,32 @@ impl SelfSigned {
     /// Creates the certificate and its key, unless an earlier start has done so.
     pub(super) fn make(&self) -> Result<(), Failure> {
         let (certificate, key) = (&self.files.certificate.path, &self.files.key.path);
-        let has_content = |path: &Path| path.metadata().is_ok_and(|file| file.len() > 0);
-        if has_content(certificate) && has_content(key) {
+        let is_complete = || has_content(certificate) && has_content(key);
+        if is_complete() {
             return Ok(());
         }
-        let staged_key = self.staged_certificate.with_extension("key");
-        let reuses_staged_pair = has_content(&self.staged_certificate) && has_content(&staged_key);
-        if !reuses_staged_pair {
-            // An interrupted start may have left half a pair. If its removal fails, `self_sign` reports the file.
-            for leftover in [&self.staged_certificate, &staged_key] {
-                fs::remove_file(leftover).ok();
-            }
-            certs::self_sign(&self.staged_certificate, &self.hosts, self.days)?;
-        }
         let dir = key.parent().unwrap_or(key);
+        let failure = |error| super::refused(format!("{}: {error}", dir.display()));
         multiraft_logdb::create_private_dir(dir)
             .map_err(|error| Failure::node(super::NAME, error))?;
+        migrate::move_certificate(&self.fixtures, &self.files).map_err(failure)?;
+        if is_complete() {
+            return Ok(());
+        }
+        let [staged_certificate, staged_key] =
+            ["staged.pem", "staged.key"].map(|name| self.fixtures.join(name));
+        // An interrupted start may have left staged files. If their removal fails, `self_sign` reports the file.
+        for leftover in [&staged_certificate, &staged_key] {
+            fs::remove_file(leftover).ok();
+        }
+        certs::self_sign(&staged_certificate, &self.hosts, self.days)?;
         fs::remove_file(certificate).ok(); // a crash must not leave the old certificate beside the new key
-        let install = |from: &Path, to: &Path| {
-            if !reuses_staged_pair {
-                return fs::rename(from, to);
-            }
-            // A reused pair is linked or copied, and not moved. A node that is rolled back to release 0.1.2 then finds the same
-            // certificate, and so do clients that use the old path.
-            fs::remove_file(to).ok();
-            fs::hard_link(from, to).or_else(|_| fs::copy(from, to).map(drop))
-        };
-        let installed =
-            install(&staged_key, key).and_then(|()| install(&self.staged_certificate, certificate));
-        installed.map_err(|error| super::refused(format!("{}: {error}", dir.display())))
+        fs::rename(staged_key, key)
+            .and_then(|()| fs::rename(staged_certificate, certificate))
+            .map_err(failure)
     }
+}
+
+pub(super) fn has_content(path: &Path) -> bool {
+    path.metadata().is_ok_and(|file| file.len() > 0)
 }

@@ -10,17 +10,17 @@
 //! Start scripts that were written for etcd look for etcd's files to see whether a member has data. The placeholders satisfy those
 //! scripts, and etcd itself cannot open them.
 //!
-//! Release 0.1.2 of multiraft kept the node's files directly in `--data-dir`. That is the *old layout*, which a start converts.
+//! A stored directory can have another layout, which [`migrate`] converts at the start.
 //!
 //! Each change of the layout is a series of durable renames. If the process is killed, the next start completes the series.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use multiraft_kv::backup;
 
+use super::migrate;
 use super::wal::{self, Members};
 
 /// The name of the placeholder file in `member/wal`.
@@ -28,9 +28,9 @@ pub(super) const WAL_PLACEHOLDER_NAME: &str = "multiraft.wal";
 /// The content of that placeholder file.
 const WAL_PLACEHOLDER_TEXT: &str =
     "This directory has the data of multiraft, which etcd cannot read.\n";
-/// The node's files, in the order in which they move from the old layout into `member`. The Raft log is last, so a log at the old
-/// path shows that the move is unfinished.
-const NODE_FILES: [&str; 4] = ["client-addresses", "snapshots", "kv", "log"];
+/// The node's files, in the order in which they are moved. The Raft log is last, so a log at its former path shows that a move is
+/// unfinished.
+pub(super) const NODE_FILES: [&str; 4] = ["client-addresses", "snapshots", "kv", "log"];
 /// The folder in `member` to which the output of a restore is moved.
 const RESTORED: &str = "restored";
 /// The path of etcd's database, relative to `member`.
@@ -55,7 +55,7 @@ pub(super) struct Restored {
 }
 
 /// Whether `dir` contains a node's Raft log.
-fn has_raft_log(dir: &Path) -> io::Result<bool> {
+pub(super) fn has_raft_log(dir: &Path) -> io::Result<bool> {
     match dir.join("log/IDENTITY").try_exists() {
         Err(error) if error.kind() == ErrorKind::NotADirectory => Ok(false),
         result => result,
@@ -84,12 +84,12 @@ pub(crate) fn node_dir(dir: &Path) -> PathBuf {
     }
 }
 
-fn create(dir: &Path) -> io::Result<()> {
+pub(super) fn create(dir: &Path) -> io::Result<()> {
     multiraft_logdb::create_private_dir(dir).map_err(io::Error::other)
 }
 
 /// Moves a directory entry, and syncs both directories. A missing entry is not an error, because it may have been moved already.
-fn move_entry(name: &str, from: &Path, to: &Path) -> io::Result<()> {
+pub(super) fn move_entry(name: &str, from: &Path, to: &Path) -> io::Result<()> {
     if from.join(name).try_exists()? {
         let moved = fs::rename(from.join(name), to.join(name));
         moved.map_err(|error| {
@@ -119,16 +119,11 @@ impl DataDir {
         self.root.join("fixtures")
     }
 
-    /// Moves the data of release 0.1.2 into `member`, and rejects an ambiguous layout. Returns the node's data directory.
+    /// Migrates the layout if necessary, and rejects an ambiguous one. Returns the node's data directory.
     pub fn prepare(&self) -> io::Result<PathBuf> {
         let member = self.member();
-        let (has_old_layout, has_new_layout) = (has_raft_log(&self.root)?, has_raft_log(&member)?);
-        if has_old_layout && has_new_layout {
-            return Err(io::Error::other(
-                "both log and member/log have a member's data: move member away, or log, kv and snapshots",
-            ));
-        }
-        let has_node_data = has_old_layout || has_new_layout;
+        let has_flat_layout = migrate::has_flat_layout(self)?;
+        let has_node_data = has_flat_layout || has_raft_log(&member)?;
         if has_node_data
             && (is_real_database(&member.join(DATABASE))
                 || !wal::files(&member.join("wal"))?.is_empty())
@@ -138,13 +133,7 @@ impl DataDir {
                 restore into an empty directory",
             ));
         }
-        // Release 0.2.0 used a directory as the placeholder, so `cp FILE member/snap/db` puts the file inside it.
-        if fs::read_dir(member.join(DATABASE)).is_ok_and(|mut entries| entries.next().is_some()) {
-            return Err(io::Error::other(
-                "a file was copied into the placeholder member/snap/db, which restores nothing: take it out, and run `etcdutl \
-                snapshot restore` with an empty directory",
-            ));
-        }
+        migrate::check_database_directory(&member.join(DATABASE))?;
         // A script has mistaken the placeholder for etcd's database, saved it as a backup, and restored it here. If the member
         // started, it would serve an empty store.
         if !has_node_data && is_database_placeholder(&member.join(DATABASE)) {
@@ -153,49 +142,11 @@ impl DataDir {
                 backup::PLACEHOLDER
             )));
         }
-        if has_old_layout && !self.is_movable()? {
-            tracing::warn!(dir = %self.root.display(), "a part of the data is a link or a mount point, so the data stays outside `member`");
-            return Ok(self.root.clone());
+        if has_flat_layout {
+            return migrate::move_node_files(self);
         }
-        let _lock = has_old_layout.then(|| self.lock_old_log()).transpose()?;
-        if member.is_file() {
-            fs::remove_file(&member)?; // release 0.1.2 wrote a placeholder file at this path
-        }
-        if has_old_layout {
-            create(&member)?;
-            NODE_FILES
-                .iter()
-                .try_for_each(|name| move_entry(name, &self.root, &member))?;
-            tracing::info!(dir = %member.display(), "the data has moved below `member`");
-        }
+        migrate::remove_member_file(&member)?;
         Ok(member)
-    }
-
-    /// Whether the node's files can be renamed into `member`. That is not possible if one is a symbolic link or a mount point.
-    fn is_movable(&self) -> io::Result<bool> {
-        let (device, root) = (self.root.metadata()?.dev(), self.root.canonicalize()?);
-        let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default(); // a bind mount may have the same device
-        let is_link_or_mount_point = |path: PathBuf| {
-            path.symlink_metadata().is_ok_and(|metadata| {
-                metadata.is_symlink() || (metadata.is_dir() && metadata.dev() != device)
-            }) || mounts.split(' ').any(|word| Path::new(word) == path)
-        };
-        Ok(!NODE_FILES
-            .iter()
-            .map(|name| root.join(name))
-            .any(is_link_or_mount_point))
-    }
-
-    /// Locks the log at its old path, so that it is not moved while another process uses it.
-    fn lock_old_log(&self) -> io::Result<File> {
-        let file = File::options()
-            .append(true)
-            .create(true)
-            .open(self.root.join("log/LOCK"))?;
-        file.try_lock().map_err(|error| {
-            io::Error::other(format!("another process uses it: log/LOCK: {error}"))
-        })?;
-        Ok(file)
     }
 
     /// Returns the restored snapshot from which a new member starts, if there is one. Fails if etcd has run on this directory.
@@ -254,9 +205,7 @@ impl DataDir {
             self.member(),
             self.member().join("wal").join(WAL_PLACEHOLDER_NAME),
         );
-        if member.is_file() {
-            fs::remove_file(&member)?; // release 0.1.2 wrote a placeholder file at this path
-        }
+        migrate::remove_member_file(&member)?;
         create(&member.join("wal"))?;
         if !wal_placeholder.exists() {
             fs::write(wal_placeholder, WAL_PLACEHOLDER_TEXT)?;
@@ -273,9 +222,7 @@ impl DataDir {
             format!("{:\n<DATABASE_PLACEHOLDER_BYTES$}", backup::PLACEHOLDER).as_bytes(),
         )?;
         file.sync_all()?;
-        if database.is_dir() {
-            fs::remove_dir(&database)?; // release 0.2.0 used a directory as the placeholder
-        }
+        migrate::remove_database_directory(&database)?;
         move_entry("db", &member, &snap)
     }
 
@@ -299,75 +246,5 @@ impl DataDir {
             .iter()
             .try_for_each(|name| move_entry(name, node_dir, &removed_dir))?;
         Ok(removed_dir)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const OLD_LAYOUT: [&str; 4] = [
-        "client-addresses",
-        "snapshots/OWNER",
-        "kv/version",
-        "log/IDENTITY",
-    ];
-
-    fn with_files(files: &[&str]) -> io::Result<(tempfile::TempDir, DataDir)> {
-        let root = tempfile::tempdir()?;
-        for file in files {
-            let path = root.path().join(file);
-            fs::create_dir_all(path.parent().unwrap_or(&path))?;
-            fs::write(path, file)?;
-        }
-        let dir = DataDir::new(root.path().to_owned(), None);
-        Ok((root, dir))
-    }
-
-    #[test]
-    fn a_move_is_completed_after_a_kill_at_any_step() -> io::Result<()> {
-        for steps in 0..=2 + NODE_FILES.len() {
-            let (_root, dir) = with_files(&OLD_LAYOUT)?;
-            // Step 0 is the layout of release 0.1.2. Step 1 removes its placeholder, step 2 creates `member`, and each later step
-            // moves one entry.
-            match steps {
-                0 => fs::write(dir.member(), WAL_PLACEHOLDER_TEXT)?,
-                1 => {}
-                _ => create(&dir.member())?,
-            }
-            for name in &NODE_FILES[..steps.saturating_sub(2)] {
-                move_entry(name, &dir.root, &dir.member())?;
-            }
-            assert_eq!(dir.prepare()?, dir.member());
-            for file in OLD_LAYOUT {
-                assert_eq!(fs::read_to_string(dir.member().join(file))?, file);
-            }
-            assert_eq!(fs::read_dir(&dir.root)?.count(), 1);
-        }
-        Ok(())
-    }
-
-    #[test]
-    fn locked_symlinked_or_ambiguous_data_is_not_moved() -> io::Result<()> {
-        for other in [
-            "member/log/IDENTITY",
-            "member/snap/db",
-            "member/snap/db/backup.db",
-            "member/wal/0-0.wal",
-        ] {
-            let (_root, dir) = with_files(&[&OLD_LAYOUT[..], &[other]].concat())?;
-            assert!(
-                dir.prepare().is_err() && dir.root.join("kv").exists(),
-                "{other}"
-            );
-        }
-        let (_root, dir) = with_files(&OLD_LAYOUT)?;
-        let lock = dir.lock_old_log()?;
-        assert!(dir.prepare().is_err() && !dir.member().exists());
-        drop(lock);
-        fs::rename(dir.root.join("log"), dir.root.join("fast"))?;
-        std::os::unix::fs::symlink("fast", dir.root.join("log"))?;
-        assert_eq!(dir.prepare()?, dir.root);
-        Ok(())
     }
 }

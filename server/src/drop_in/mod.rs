@@ -15,6 +15,7 @@ mod data_dir;
 mod file;
 mod flags;
 mod logging;
+mod migrate;
 mod table;
 #[cfg(test)]
 mod tests;
