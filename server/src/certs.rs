@@ -71,7 +71,7 @@ fn init(InitCertsArgs { dir, cluster }: &InitCertsArgs) -> Result<(), Failure> {
 }
 
 /// Creates both CAs of a cluster in `dir`: one for clients and one for peers.
-pub fn make_authorities(dir: &Path, cluster: u64) -> Result<(), Failure> {
+pub(crate) fn make_authorities(dir: &Path, cluster: u64) -> Result<(), Failure> {
     let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
     created.map_err(|source| Failure::file(dir, source))?;
     let mut authorities = Vec::new();
@@ -161,7 +161,12 @@ fn node(args: &NodeCertArgs) -> Result<(), Failure> {
 }
 
 /// Issues a node's server certificate and peer certificate. Returns the cluster id that is stored in the CA.
-pub fn make_node(dir: &Path, node: u32, hosts: &[String], days: u16) -> Result<u64, Failure> {
+pub(crate) fn make_node(
+    dir: &Path,
+    node: u32,
+    hosts: &[String],
+    days: u16,
+) -> Result<u64, Failure> {
     issue_node_certificates(Holder::Node(node), dir, hosts, days)
 }
 
@@ -199,7 +204,7 @@ fn issue_node_certificates(
 }
 
 /// Returns the paths of the peer certificate, key and CA for a node whose certificates [`make_node`] has issued.
-pub fn peer_files(dir: &Path, node: u32) -> CertificateFiles {
+pub(crate) fn peer_files(dir: &Path, node: u32) -> CertificateFiles {
     let [_, peer_stem] = Holder::Node(node).file_stems();
     let file = |extension| path(dir, &peer_stem, extension);
     CertificateFiles::new(file("pem"), file("key"), path(dir, PEER_CA, "pem"))

@@ -49,7 +49,7 @@ const ZONES: [&str; 3] = ["a", "b", "c"];
 const MAX_GROUPS_PER_CALL: usize = 5_000;
 
 /// Runs a cluster until Ctrl-C.
-pub async fn run(args: DevArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
     if args.fresh {
         let old_dirs = node_dirs(&args.data_dir)?;
         if old_dirs.iter().any(|dir| is_log_locked(dir)) {

@@ -37,7 +37,7 @@ struct Outcome {
 ///
 /// # Errors
 /// The log cannot be read or repaired, or the report cannot be printed.
-pub fn run(args: &RepairArgs) -> Result<(), Failure> {
+pub(crate) fn run(args: &RepairArgs) -> Result<(), Failure> {
     let dir = &log_dir(&args.log.dir);
     let outcome = match &args.quarantine {
         None => Outcome {

@@ -26,7 +26,7 @@ const DUMP_READ_BYTES: usize = 1 << 20;
 const MAX_PRINTED_BYTES: usize = 64;
 
 /// Runs a subcommand of `multiraft log`.
-pub fn run(args: LogArgs) -> Result<(), Failure> {
+pub(crate) fn run(args: LogArgs) -> Result<(), Failure> {
     match args.command {
         LogCommand::Inspect(LogDirArgs { dir, json }) => {
             let report = inspect(&log_dir(&dir));

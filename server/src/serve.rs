@@ -16,7 +16,7 @@ use crate::stop::StopSignals;
 
 /// Runs a node until the process receives SIGINT or SIGTERM. SIGHUP reloads the settings. `flags` holds the settings from the
 /// command line and the environment.
-pub async fn run(flags: &Given) -> Result<(), Failure> {
+pub(crate) async fn run(flags: &Given) -> Result<(), Failure> {
     let (mut signals, mut sighup) = (StopSignals::new()?, signal(SignalKind::hangup())?);
     let mut settings = flags.load()?;
     // If the path is an etcd member's data directory, the node uses its subdirectory `member`.

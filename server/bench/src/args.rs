@@ -29,7 +29,6 @@ pub enum GroupsCommand {
 
 /// The workload of a [`GroupsCommand`], without its arguments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(missing_docs, reason = "see GroupsCommand")]
 pub enum GroupsWorkload {
     Replicate,
     Read,

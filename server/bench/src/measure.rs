@@ -153,7 +153,7 @@ pub(super) fn count_f64(count: u64) -> f64 {
 
 /// A measured number. In JSON it is rounded to four decimals, and is null if it is not finite.
 #[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
-pub struct Figure(pub f64);
+pub(crate) struct Figure(pub f64);
 
 impl Serialize for Figure {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -167,8 +167,7 @@ impl Serialize for Figure {
 
 /// The latency distribution of an operation, in microseconds.
 #[derive(Debug, Clone, Copy, Serialize)]
-#[expect(missing_docs, reason = "the names of the percentiles")]
-pub struct Latency {
+pub(crate) struct Latency {
     pub p50: Figure,
     pub p99: Figure,
     pub p999: Figure,

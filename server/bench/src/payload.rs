@@ -9,7 +9,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 /// The largest payload of a benchmark, in bytes.
-pub const MAX_PAYLOAD_BYTES: u32 = 1 << 20;
+pub(crate) const MAX_PAYLOAD_BYTES: u32 = 1 << 20;
 const POOL_BYTES: usize = 4 << 20;
 
 /// Returns the payload of entry `index` of `group`. It is a slice of one random pool, at an offset derived from both numbers.

@@ -21,8 +21,7 @@ const FSYNC_COUNTER: &str =
 
 /// The report of `bench log append`. The results exclude the warm-up.
 #[derive(Debug, Clone, Serialize)]
-#[expect(missing_docs, reason = "names with their units")]
-pub struct AppendReport {
+pub(crate) struct AppendReport {
     pub bench: &'static str,
     pub backend: &'static str,
     pub variant: &'static str,
@@ -65,8 +64,7 @@ pub struct AppendReport {
 
 /// The results of the same append workload on a plain ("raw") file.
 #[derive(Debug, Clone, Serialize)]
-#[expect(missing_docs, reason = "names with their units")]
-pub struct RawAppend {
+pub(crate) struct RawAppend {
     pub appends_per_s: Figure,
     pub latency_us: Latency,
     pub fsyncs: u64,
@@ -163,8 +161,7 @@ impl AppendReport {
 
 /// The fields that the reports of `recover`, `read` and `compact` share. They describe the data that was loaded first.
 #[derive(Debug, Clone, Serialize)]
-#[expect(missing_docs, reason = "names with their units")]
-pub struct LoadFields {
+pub(crate) struct LoadFields {
     pub bench: &'static str,
     pub backend: &'static str,
     pub variant: &'static str,
@@ -180,8 +177,7 @@ pub struct LoadFields {
 
 /// The report of `bench log recover`.
 #[derive(Debug, Clone, Serialize)]
-#[expect(missing_docs, reason = "names with their units")]
-pub struct RecoverReport {
+pub(crate) struct RecoverReport {
     #[serde(flatten)]
     pub load: LoadFields,
     /// Whether the process that wrote the log exited without closing it.
@@ -202,8 +198,7 @@ pub struct RecoverReport {
 
 /// The results of scanning the same entries in a plain ("raw") file.
 #[derive(Debug, Clone, Serialize)]
-#[expect(missing_docs, reason = "names with their units")]
-pub struct RawRecovery {
+pub(crate) struct RawRecovery {
     pub recovery_s: Figure,
     pub mib_per_s: Figure,
     /// The time of the scan divided by the log's recovery time. 1 means that the recovery is as fast as the scan.
@@ -229,8 +224,7 @@ impl RecoverReport {
 
 /// The report of `bench log read`.
 #[derive(Debug, Clone, Serialize)]
-#[expect(missing_docs, reason = "names with their units")]
-pub struct ReadReport {
+pub(crate) struct ReadReport {
     #[serde(flatten)]
     pub load: LoadFields,
     pub readers: u32,
@@ -257,8 +251,7 @@ impl ReadReport {
 
 /// The report of `bench log compact`.
 #[derive(Debug, Clone, Serialize)]
-#[expect(missing_docs, reason = "names with their units")]
-pub struct CompactReport {
+pub(crate) struct CompactReport {
     #[serde(flatten)]
     pub load: LoadFields,
     /// The total seconds, which are `truncate_s` plus `reclaim_s`.

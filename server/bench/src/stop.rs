@@ -13,7 +13,7 @@ pub(super) const POLL: Duration = Duration::from_millis(50);
 
 /// A stop flag that all threads of a benchmark share. Once set, it stays set.
 #[derive(Debug, Clone, Default)]
-pub struct Stop(Arc<AtomicBool>);
+pub(crate) struct Stop(Arc<AtomicBool>);
 
 impl Stop {
     /// Tells all threads of the benchmark to stop.

@@ -39,7 +39,7 @@ pub(crate) enum CertsSubcommand {
 
 /// The arguments of `multiraft certs revoke`.
 #[derive(Debug, Clone, Args)]
-pub struct RevokeArgs {
+pub(crate) struct RevokeArgs {
     /// The directory that `certs init` created.
     ///
     /// The revocation list (CRL) of another CA is kept as long as that CA is in the directory's ca.pem or peer-ca.pem.
@@ -51,7 +51,7 @@ pub struct RevokeArgs {
 
 /// The arguments of `multiraft certs init`.
 #[derive(Debug, Clone, Args)]
-pub struct InitCertsArgs {
+pub(crate) struct InitCertsArgs {
     /// The directory for the new files.
     #[arg(long, value_name = "DIR", default_value = "certs")]
     pub dir: PathBuf,
@@ -93,7 +93,7 @@ pub(crate) struct NodeCertArgs {
 
 /// The arguments of `multiraft certs client`.
 #[derive(Debug, Clone, Args)]
-pub struct ClientCertArgs {
+pub(crate) struct ClientCertArgs {
     /// The directory that `certs init` created.
     #[arg(long, value_name = "DIR", default_value = "certs")]
     pub dir: PathBuf,

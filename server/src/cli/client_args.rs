@@ -18,7 +18,7 @@ const CONNECTION: &str = "Connection";
 
 /// The connection and output flags of client subcommands.
 #[derive(Debug, Clone, Args)]
-pub struct ConnectionArgs {
+pub(crate) struct ConnectionArgs {
     /// The API addresses of nodes, separated by commas.
     ///
     /// `group create`, `group import`, `group list`, `group recover-quorum`, `group rename`, `group status`, `node status`, `node
@@ -105,7 +105,7 @@ impl ConnectionArgs {
 
 /// The flags that select the target of a subcommand that acts on a single node.
 #[derive(Debug, Clone, Args)]
-pub struct NodeArgs {
+pub(crate) struct NodeArgs {
     /// The id of the target node.
     ///
     /// The flag is required if --endpoint lists several nodes. Each endpoint is then asked for its id. An enrolled

@@ -10,7 +10,7 @@ use clap::Args;
 use super::LoggingArgs;
 
 /// The difference between a node's Raft port and its API port in `multiraft dev`.
-pub const RAFT_PORT_OFFSET: u16 = 100;
+pub(crate) const RAFT_PORT_OFFSET: u16 = 100;
 
 /// The arguments of `multiraft dev`.
 #[derive(Debug, Clone, Args)]
@@ -26,7 +26,7 @@ pub const RAFT_PORT_OFFSET: u16 = 100;
     multiraft dev --nodes 5 --groups 1000 --fresh\n  \
     multiraft kv put --endpoint 127.0.0.1:7401 greeting hello"
 )]
-pub struct DevArgs {
+pub(crate) struct DevArgs {
     /// The number of nodes.
     #[arg(long, env = "MULTIRAFT_NODES", default_value_t = 3,
         value_parser = clap::value_parser!(u16).range(1..i64::from(RAFT_PORT_OFFSET)))]

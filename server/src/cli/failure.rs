@@ -13,9 +13,7 @@ use super::{advice, print_note};
 
 /// Why a subcommand has failed. The field `what` names the operation.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-#[expect(missing_docs, reason = "the messages name the fields")]
-pub enum Failure {
+pub(crate) enum Failure {
     /// The command line is invalid in a way that the argument parser cannot detect.
     #[error("{message}")]
     Usage { message: String },

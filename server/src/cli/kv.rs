@@ -12,7 +12,7 @@ use super::{DelArgs, Failure, GetArgs, KeyCompactArgs, KeyWatchArgs, PutArgs, Tx
 
 /// The subcommands of `multiraft kv`.
 #[derive(Debug, Subcommand)]
-pub enum KvCommand {
+pub(crate) enum KvCommand {
     /// Set the value of a key.
     Put(PutArgs),
     /// Print the value of a key, or list keys with their values.

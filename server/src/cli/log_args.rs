@@ -10,7 +10,7 @@ use clap::{Args, Subcommand};
 
 /// The arguments of `multiraft log`.
 #[derive(Debug, Clone, Args)]
-pub struct LogArgs {
+pub(crate) struct LogArgs {
     /// The subcommand.
     #[command(subcommand)]
     pub command: LogCommand,
@@ -18,7 +18,7 @@ pub struct LogArgs {
 
 /// The subcommands of `multiraft log`.
 #[derive(Debug, Clone, Subcommand)]
-pub enum LogCommand {
+pub(crate) enum LogCommand {
     /// List the segments and groups of a log.
     #[command(after_long_help = "Example:\n  multiraft log inspect data/node-1")]
     Inspect(LogDirArgs),
@@ -50,7 +50,7 @@ pub enum LogCommand {
 
 /// The arguments of `multiraft log repair`.
 #[derive(Debug, Clone, Args)]
-pub struct RepairArgs {
+pub(crate) struct RepairArgs {
     /// The log and the output format.
     #[command(flatten)]
     pub log: LogDirArgs,
@@ -64,7 +64,7 @@ pub struct RepairArgs {
 
 /// The ids of the groups that `log repair` quarantines. The node's replicas of these groups must then rejoin them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Quarantine(pub BTreeSet<u32>);
+pub(crate) struct Quarantine(pub BTreeSet<u32>);
 
 fn parse_quarantine(text: &str) -> Result<Quarantine, String> {
     if text == "none" {
@@ -82,7 +82,7 @@ fn parse_quarantine(text: &str) -> Result<Quarantine, String> {
 
 /// The arguments of `multiraft log dump`.
 #[derive(Debug, Clone, Args)]
-pub struct LogDumpArgs {
+pub(crate) struct LogDumpArgs {
     /// The log and the output format.
     #[command(flatten)]
     pub log: LogDirArgs,
@@ -105,7 +105,7 @@ pub struct LogDumpArgs {
 
 /// The log and the output format.
 #[derive(Debug, Clone, Args)]
-pub struct LogDirArgs {
+pub(crate) struct LogDirArgs {
     /// The data directory of a stopped node, or the log directory in it.
     pub dir: PathBuf,
     /// Output as JSON, one object per line.

@@ -10,7 +10,7 @@ use tracing_subscriber::{EnvFilter, Registry, fmt, reload};
 use super::{Failure, LogFormat, LoggingArgs};
 
 /// A handle to the diagnostic log. A background thread writes the lines, and dropping the handle waits for the queued ones.
-pub struct Logging {
+pub(crate) struct Logging {
     /// Replaces the filter while the process runs.
     filter: reload::Handle<EnvFilter, Registry>,
     /// The default level of the audit messages, which record administrative calls and refused clients.
@@ -40,7 +40,7 @@ impl Logging {
 ///
 /// # Errors
 /// The arguments name an unknown level, or the writer thread cannot be started.
-pub fn start_logging(args: &LoggingArgs, audit: LevelFilter) -> Result<Logging, Failure> {
+pub(crate) fn start_logging(args: &LoggingArgs, audit: LevelFilter) -> Result<Logging, Failure> {
     let (layer, filter) = reload::Layer::new(args.filter(audit).map_err(Failure::usage)?);
     let subscriber = Registry::default().with(layer);
     let queue =

@@ -22,7 +22,7 @@ use super::{Failure, escape, wrap};
 ///
 /// # Errors
 /// Returns [`Failure::Output`] if the write fails. For a closed pipe, that failure prints nothing and has exit code 0.
-pub fn print_line(text: &str) -> Result<(), Failure> {
+pub(crate) fn print_line(text: &str) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
     writeln!(stdout, "{text}")?;
     stdout.flush()?;
@@ -89,7 +89,10 @@ pub(super) fn print_data<M: Message + Name>(
 ///
 /// # Errors
 /// The message has a time or a duration that proto3 JSON cannot represent.
-pub fn json_line<M: Message + Name>(what: &'static str, message: &M) -> Result<String, Failure> {
+pub(crate) fn json_line<M: Message + Name>(
+    what: &'static str,
+    message: &M,
+) -> Result<String, Failure> {
     let descriptor = descriptor_pool()
         .get_message_by_name(&M::full_name())
         .expect("the pool holds all generated messages");
@@ -103,7 +106,7 @@ pub fn json_line<M: Message + Name>(what: &'static str, message: &M) -> Result<S
 /// Returns the bytes unchanged if they are plain text, which may include newlines and tabs.
 ///
 /// Other bytes are escaped, so that a value cannot send control sequences to a terminal.
-pub fn printable(bytes: &[u8]) -> String {
+pub(crate) fn printable(bytes: &[u8]) -> String {
     let plain = |c: char| !c.is_control() || matches!(c, '\n' | '\t' | '\r');
     match std::str::from_utf8(bytes) {
         Ok(text) if text.chars().all(plain) => text.to_owned(),

@@ -21,7 +21,7 @@ pub(super) const NO_GROUPS: &str =
 pub(super) const OPTIONAL_LIST_COLUMNS: [&str; 3] = ["policy", "port", "members"];
 
 /// Renders a table with a row for each node: its state, addresses, groups, connected peers and disk usage.
-pub fn node_table(nodes: &[StatusResponse]) -> String {
+pub(crate) fn node_table(nodes: &[StatusResponse]) -> String {
     // `fitted` hides the optional columns in this order, until the table fits the terminal.
     let optional = [
         "data", "cluster", "log", "Raft", "version", "leads", "groups", "peers up", "free",
@@ -180,7 +180,7 @@ fn replica_rows(nodes: &[StatusResponse]) -> Table {
 }
 
 /// Renders the table of `multiraft dev`, with a row for each group from 1 to `groups`: its members, leader, term and commit index.
-pub fn summary_table(nodes: &[StatusResponse], groups: u32) -> String {
+pub(crate) fn summary_table(nodes: &[StatusResponse], groups: u32) -> String {
     let mut table = table(&["group", "members", "leader", "term", "committed"]);
     for id in 1..=groups {
         let replicas = nodes.iter().flat_map(|node| &node.groups);

@@ -275,7 +275,7 @@ impl HistoryArgs {
 
 /// Snapshots and log compaction.
 #[derive(Debug, Clone, Copy, Args)]
-pub struct SnapshotArgs {
+pub(super) struct SnapshotArgs {
     /// The number of applied entries that triggers compaction of a group's log.
     #[arg(
         long,
@@ -322,7 +322,7 @@ pub struct SnapshotArgs {
 
 /// Storage of the write-ahead log, which all groups share.
 #[derive(Debug, Clone, Copy, Args)]
-pub struct SegmentArgs {
+pub(super) struct SegmentArgs {
     /// The size of a segment file of the shared log, from 64KiB to 1GiB.
     #[arg(
         long,
@@ -369,7 +369,7 @@ pub struct SegmentArgs {
 
 /// The compression method for log entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum EntryCompression {
+pub(super) enum EntryCompression {
     /// No compression.
     None,
     /// LZ4 compression.

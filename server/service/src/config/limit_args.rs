@@ -17,7 +17,7 @@ use crate::config::{ClientLimits, Quota, Quotas};
 
 /// Limits of clients and groups.
 #[derive(Debug, Clone, Args)]
-pub struct LimitArgs {
+pub(super) struct LimitArgs {
     /// The storage quota for each group's keys and history.
     ///
     /// A group at its quota rejects new data. It still accepts deletions and compactions, which free space. It also

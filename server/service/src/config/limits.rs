@@ -78,7 +78,7 @@ impl<T: Copy> Quota<T> {
 }
 
 /// Whether a group uses four fifths of its quota or more.
-pub fn is_near_quota(bytes: u64, quota: u64) -> bool {
+pub(crate) fn is_near_quota(bytes: u64, quota: u64) -> bool {
     quota > 0 && bytes >= quota - quota / 5
 }
 

@@ -9,7 +9,7 @@ pub mod args;
 mod backup_args;
 mod cluster_args;
 mod file;
-pub mod limit_args;
+mod limit_args;
 mod limits;
 mod log_filter;
 mod member;
@@ -21,7 +21,7 @@ mod settings;
 pub mod spelling;
 #[cfg(test)]
 mod tests;
-pub mod tls_args;
+mod tls_args;
 pub mod values;
 
 use std::collections::BTreeSet;
@@ -40,8 +40,8 @@ use multiraft_transport::{CertificateFiles, SnapshotLimits};
 use self::args::ServeArgs;
 pub use self::backup_args::{AccessArgs, BackupSettings};
 pub use self::file::decode_text;
-pub(crate) use self::limits::is_at_quota;
-pub use self::limits::{ClientLimits, Quota, Quotas, is_near_quota};
+pub use self::limits::{ClientLimits, Quota, Quotas};
+pub(crate) use self::limits::{is_at_quota, is_near_quota};
 pub use self::member::{EtcdMember, Listen, TlsPolicy};
 pub use self::mode::Mode;
 pub use self::retention::Retention;
@@ -65,13 +65,13 @@ pub const GROUP_DOMAIN: &str = "localhost";
 /// The default common name of operators' certificates.
 pub const OPERATOR: &str = "multiraft-operator";
 /// The minimum number of heartbeat periods in an election timeout. One lost heartbeat must not start an election (Raft §5.6).
-pub const HEARTBEATS_PER_ELECTION: u32 = 3;
+const HEARTBEATS_PER_ELECTION: u32 = 3;
 
 /// The default interval between consistency checks of a group's replicas.
-pub const CORRUPT_CHECK_TIME: Duration = Duration::from_secs(20);
+const CORRUPT_CHECK_TIME: Duration = Duration::from_secs(20);
 
 /// The minimum of each memory budget, in bytes. A budget must hold several requests of the largest size.
-pub const MIN_QUEUE_BYTES: u64 = 16 << 20;
+const MIN_QUEUE_BYTES: u64 = 16 << 20;
 
 /// The minimum interval between a watcher's progress notifications. A shorter setting is raised to this value, as in etcd.
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -149,13 +149,13 @@ pub struct Config {
     /// The time between two heartbeats of a leader; default 100 ms.
     pub heartbeat_period: Duration,
     /// The time without a leader's messages after which a follower starts an election; default 1 s, at least
-    /// [`HEARTBEATS_PER_ELECTION`] heartbeat periods.
+    /// three heartbeat periods.
     pub election_timeout: Duration,
     /// The budget for writes that await their results, in bytes, for all groups together; default 256 MiB.
     pub queue_bytes: u64,
     /// The storage quota and the rate limit of each group.
     pub quotas: Quotas,
-    /// The interval between consistency checks of a group with new writes; default [`CORRUPT_CHECK_TIME`]. Zero disables them.
+    /// The interval between consistency checks of a group with new writes; default 20 s. Zero disables them.
     pub corrupt_check_time: Duration,
     /// How much history automatic compaction keeps. The default, `None`, keeps all history until a client compacts it.
     pub retention: Option<Retention>,
@@ -216,7 +216,6 @@ pub enum PeerIdentity {
 
 /// An invalid configuration. Each message says what to change.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "the messages name the fields")]
 pub enum ConfigError {
     /// The file is missing or unreadable.
@@ -596,7 +595,7 @@ impl Config {
     }
 
     /// Returns the options for opening the log in `dir`.
-    pub fn log_options(&self, dir: PathBuf) -> Options {
+    pub(crate) fn log_options(&self, dir: PathBuf) -> Options {
         let identity = multiraft_logdb::Identity {
             cluster_id: self.cluster_id,
             node: self.node,

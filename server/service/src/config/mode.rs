@@ -25,28 +25,28 @@ impl Mode {
 
     /// Returns the group that serves every request. Returns `None` if each request selects its group, by port, gRPC metadata, host
     /// name or certificate.
-    pub fn sole_group(&self) -> Option<GroupId> {
+    pub(crate) fn sole_group(&self) -> Option<GroupId> {
         self.member().map(|_| EtcdMember::GROUP)
     }
 
     /// Returns the group whose etcd users also control access to the node's administration services. Returns `None` if
     /// node-level roles control that access.
-    pub fn node_auth_group(&self) -> Option<GroupId> {
+    pub(crate) fn node_auth_group(&self) -> Option<GroupId> {
         self.sole_group()
     }
 
     /// Whether a group's user `root` is the node's operator, and so may change the members, and export data without a quorum.
-    pub fn treats_root_as_operator(&self) -> bool {
+    pub(crate) fn treats_root_as_operator(&self) -> bool {
         self.node_auth_group().is_some()
     }
 
     /// Whether a group's users may log in with a password. Only then does the node issue and accept their tokens.
-    pub fn takes_passwords(&self) -> bool {
+    pub(crate) fn takes_passwords(&self) -> bool {
         self.member().is_none_or(|member| !member.refuses_passwords)
     }
 
     /// Whether the common name in a client's certificate is accepted as its user name.
-    pub fn trusts_common_names(&self) -> bool {
+    pub(crate) fn trusts_common_names(&self) -> bool {
         self.member()
             .is_none_or(|member| member.trusts_common_names)
     }

@@ -12,7 +12,7 @@ use crate::config::{OPERATOR, PeerIdentity};
 /// TLS and access control of the API, with etcd's flags.
 #[derive(Debug, Clone, Args)]
 #[command(group(ArgGroup::new("names").args(["trusted_ca_file", "token_file"]).multiple(true)))]
-pub struct TlsArgs {
+pub(super) struct TlsArgs {
     /// The API's server certificate and its intermediate certificates (PEM).
     ///
     /// Without a certificate, the API is unencrypted.
@@ -164,7 +164,7 @@ fn pem(name: &'static str, path: PathBuf) -> PemFile {
 
 /// Peer authentication, with etcd's flags where it has them.
 #[derive(Debug, Clone, Args)]
-pub struct PeerArgs {
+pub(super) struct PeerArgs {
     /// The certificate that this node presents to its peers (PEM).
     ///
     /// The certificate identifies one node by the subject alternative name `multiraft://CLUSTER/node/NODE`, such as

@@ -8,7 +8,6 @@ use multiraft_transport::certificates::CertificateError;
 
 /// Why a node did not start, or did not stop cleanly.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "the messages name the fields")]
 pub enum NodeError {
     /// The data directory cannot be used.
@@ -52,8 +51,6 @@ pub enum NodeError {
     /// The certificates of the API or of the Raft port, or the cluster's secret, cannot be used.
     #[error(transparent)]
     Certificates(#[from] CertificateError),
-    #[error("--otlp-endpoint: {0}")]
-    Collector(#[from] tonic::transport::Error),
     #[error("whether clients need certificates or tokens changes only with a restart")]
     NeedsRestart,
     /// The cluster's metadata group refuses to register the node, or has recorded another data directory for the node's id.

@@ -31,7 +31,6 @@ const CONNECTIONS_PERIOD: Duration = Duration::from_millis(500);
 
 /// How a node enters the group if its data directory has none.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub enum Entry {
     /// The node bootstraps ("founds") a new group with these initial members.
     Found(Membership),

@@ -69,7 +69,7 @@ impl HealthStyle {
 
 /// The arguments of `multiraft top`.
 #[derive(Debug, Clone, Args)]
-pub struct TopArgs {
+pub(crate) struct TopArgs {
     /// A single screen instead of continuous updates.
     ///
     /// This is the default with --json, or if the output is not a terminal.

@@ -37,13 +37,7 @@ fn print_versions(
     ]);
     let (mut versions, mut total_older_groups) = (BTreeSet::new(), 0);
     for (id, node) in nodes {
-        // Nodes up to peer protocol 2.5 report neither their command format nor their protocol version. Their format is 1.
-        let format = node.command_format.max(1);
-        let protocol = if node.peer_protocol.is_empty() {
-            "2.5 or older"
-        } else {
-            &node.peer_protocol
-        };
+        let (protocol, format) = (&node.peer_protocol, node.command_format);
         let older_groups = node
             .groups
             .iter()

@@ -20,7 +20,7 @@ use crate::cli::{ConnectionArgs, NodeArgs};
     Examples:\n  multiraft group status\n  \
     multiraft group status orders 7 --endpoint a:8080,b:8080,c:8080"
 )]
-pub struct GroupStatusArgs {
+pub(crate) struct GroupStatusArgs {
     /// The names or ids of the groups to show.
     ///
     /// The default is all groups.
@@ -39,7 +39,7 @@ pub struct GroupStatusArgs {
     Example:\n  \
     multiraft group join 1 --endpoint d:8080 --member 1=a:5000 --member 4=d:5000:observer"
 )]
-pub struct JoinArgs {
+pub(crate) struct JoinArgs {
     /// The id of the group.
     ///
     /// The joining node does not know the group's name yet.
@@ -63,7 +63,7 @@ pub struct JoinArgs {
 /// The arguments of `multiraft group leave`.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "Example:\n  multiraft group leave orders --endpoint d:8080")]
-pub struct LeaveArgs {
+pub(crate) struct LeaveArgs {
     /// The name or id of the group to leave.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub group: GroupRef,

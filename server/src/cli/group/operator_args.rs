@@ -16,7 +16,7 @@ use crate::cli::{ConnectionArgs, NodeArgs, SourceArgs};
 /// The arguments of `multiraft group transfer`.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "Example:\n  multiraft group transfer 7 --to 2 --endpoint a:8080")]
-pub struct TransferArgs {
+pub(crate) struct TransferArgs {
     /// The name or id of the group.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub group: GroupRef,
@@ -36,7 +36,7 @@ pub struct TransferArgs {
     Examples:\n  multiraft group snapshot 7 --endpoint a:8080\n  \
     multiraft group compact-log 7 --endpoint a:8080"
 )]
-pub struct ReplicaArgs {
+pub(crate) struct ReplicaArgs {
     /// The name or id of the group.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub group: GroupRef,
@@ -55,7 +55,7 @@ pub struct ReplicaArgs {
     multiraft group promote 7 --node 4 --endpoint a:8080\n  \
     multiraft group remove 7 --node 3 --endpoint a:8080,b:8080"
 )]
-pub struct MemberArgs {
+pub(crate) struct MemberArgs {
     /// The name or id of the group.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub group: GroupRef,
@@ -69,7 +69,7 @@ pub struct MemberArgs {
 
 /// The role of a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum RoleName {
+pub(crate) enum RoleName {
     /// A voter, which stores data and votes.
     #[value(alias = "voter")]
     Member,
@@ -98,7 +98,7 @@ impl From<RoleName> for Role {
     --timeout for a large group. It is safe to repeat.\n\n\
     Example:\n  multiraft group add 7 --new d:8080 --endpoint a:8080"
 )]
-pub struct AddArgs {
+pub(crate) struct AddArgs {
     /// The name or id of the group.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub group: GroupRef,
@@ -133,7 +133,7 @@ pub struct AddArgs {
     multiraft group recover-quorum 7 --survivors 2,5 --endpoint b:8080,e:8080\n  \
     multiraft group recover-quorum 7 --survivors 2,5 --endpoint b:8080,e:8080 --confirm 1f0c52aa"
 )]
-pub struct RecoverArgs {
+pub(crate) struct RecoverArgs {
     /// The name or id of the group.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub group: GroupRef,
@@ -162,7 +162,7 @@ pub struct RecoverArgs {
     Example:\n  \
     multiraft group export orders orders.db --endpoint a:8080"
 )]
-pub struct ExportArgs {
+pub(crate) struct ExportArgs {
     /// The name or id of the group.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub group: GroupRef,
@@ -194,7 +194,7 @@ pub struct ExportArgs {
     --endpoint a:8080,b:8080,c:8080\n  \
     multiraft group import orders --from http://old:2379 --follow --endpoint a:8080,b:8080,c:8080"
 )]
-pub struct ImportArgs {
+pub(crate) struct ImportArgs {
     /// The name of the new group, or an id of at least 1.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub group: GroupRef,

@@ -10,7 +10,7 @@ use crate::cli::parsers::parse_user;
 
 /// How to reach a live etcd.
 #[derive(Debug, Clone, Args)]
-pub struct SourceArgs {
+pub(crate) struct SourceArgs {
     /// The client URLs of a live etcd to import instead of a file, separated by commas.
     #[arg(long, value_name = "URL", value_delimiter = ',')]
     pub from: Vec<String>,

@@ -14,7 +14,7 @@ use crate::cli::parsers::parse_user;
 
 /// The flags that all `kv` subcommands share.
 #[derive(Debug, Clone, Args)]
-pub struct KeyArgs {
+pub(crate) struct KeyArgs {
     /// The name or id of the group.
     ///
     /// Without this flag, the node selects the group as for any client. It uses the client certificate, the
@@ -57,7 +57,7 @@ fn parse_optional_group(text: &str) -> Result<GroupRef, String> {
     multiraft kv put greeting hello --group orders\n  \
     multiraft kv put logo < logo.png"
 )]
-pub struct PutArgs {
+pub(crate) struct PutArgs {
     /// The key.
     pub key: OsString,
     /// The new value.
@@ -88,7 +88,7 @@ pub struct PutArgs {
     clippy::struct_excessive_bools,
     reason = "each is a flag of the command line"
 )]
-pub struct GetArgs {
+pub(crate) struct GetArgs {
     /// The key, or the first key of a range.
     ///
     /// Without a key, all keys are listed.
@@ -127,7 +127,7 @@ pub struct GetArgs {
     multiraft kv del greeting            deletes one key\n  \
     multiraft kv del a c                 deletes the keys from a up to, not including, c\n  \
     multiraft kv del user/ --prefix      deletes the keys that start with user/")]
-pub struct DelArgs {
+pub(crate) struct DelArgs {
     /// The key, or the first key of a range.
     pub key: OsString,
     /// The end of the range to delete (exclusive).
@@ -157,7 +157,7 @@ pub struct DelArgs {
     multiraft kv txn --if 'version(owner) = 0' --then 'put owner me' --else 'get owner'\n  \
     multiraft kv txn --if 'mod(\"a b\") < \"7\"' --then 'del \"a b\"'"
 )]
-pub struct TxnArgs {
+pub(crate) struct TxnArgs {
     /// A comparison.
     #[arg(long = "if", value_name = "COMPARISON", value_parser = super::txn_syntax::parse_compare)]
     pub compares: Vec<Compare>,
@@ -180,7 +180,7 @@ pub struct TxnArgs {
     multiraft kv watch greeting\n  \
     multiraft kv watch user/ --prefix --rev 1    starts with past changes"
 )]
-pub struct KeyWatchArgs {
+pub(crate) struct KeyWatchArgs {
     /// The key, or the first key of a range.
     ///
     /// Without a key, all keys are watched.
@@ -207,7 +207,7 @@ pub struct KeyWatchArgs {
     shortly afterwards.\n\n\
     Example:\n  multiraft kv compact 1000"
 )]
-pub struct KeyCompactArgs {
+pub(crate) struct KeyCompactArgs {
     /// The first revision to keep.
     ///
     /// The default is the latest revision.

@@ -10,12 +10,12 @@ use multiraft_server_client::event::{EventText, Tone, describe};
 use owo_colors::{OwoColorize, Stream, Style};
 
 /// Formats the event as a line without colour. If `node` is given, the line names it as the event's source.
-pub fn plain_line(event: &Event, node: Option<NodeId>) -> String {
+pub(crate) fn plain_line(event: &Event, node: Option<NodeId>) -> String {
     line(&describe(event), node, |text, _| text.to_owned())
 }
 
 /// Formats the event as a line for standard output, in colour if that is a terminal.
-pub fn coloured_line(event: &Event, node: Option<NodeId>) -> String {
+pub(crate) fn coloured_line(event: &Event, node: Option<NodeId>) -> String {
     line(&describe(event), node, |text, style| {
         text.if_supports_color(Stream::Stdout, |text| text.style(style))
             .to_string()

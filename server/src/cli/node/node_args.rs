@@ -50,7 +50,7 @@ impl NodeModeArgs {
 /// The arguments of `multiraft node status`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Example:\n  multiraft node status --endpoint a:8080,b:8080,c:8080")]
-pub struct NodeStatusArgs {
+pub(crate) struct NodeStatusArgs {
     /// The ids of the nodes to show, instead of --node.
     #[arg(value_name = "NODE", value_delimiter = ',', value_parser = value_parser!(u32).range(1..))]
     pub nodes: Vec<u32>,
@@ -73,7 +73,7 @@ pub struct NodeStatusArgs {
     should lead.\n\n\
     Example:\n  multiraft node drain 3 --endpoint a:8080"
 )]
-pub struct DrainArgs {
+pub(crate) struct DrainArgs {
     #[command(flatten)]
     pub positional: PositionalNode,
     /// The node to drain.

@@ -71,7 +71,7 @@ impl Node {
         members: Membership,
         database: PathBuf,
     ) -> Result<(), Status> {
-        // `founding` records in the membership which encoding of log entries this release uses.
+        // `founding` records in the membership which encoding of log entries this node uses.
         // `BEGINNING` is the index and term of the first snapshot.
         let (members, state) = (convert::founding(members), Box::new(Database(database)));
         let imported =
