@@ -17,19 +17,6 @@ pub enum Withdrawal {
 }
 
 impl Withdrawal {
-    /// Returns the withdrawal whose [`Self::cause`] ends `text`, if any. This also recognizes an error that another node has
-    /// formatted.
-    pub fn named_in(text: &str) -> Option<Self> {
-        let all = [
-            Self::Conflict,
-            Self::Kept,
-            Self::RolledBack,
-            Self::Uncounted,
-        ];
-        all.into_iter()
-            .find(|reason| text.ends_with(reason.cause()))
-    }
-
     /// Returns a description of the cause.
     pub fn cause(self) -> &'static str {
         match self {

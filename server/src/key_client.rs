@@ -16,14 +16,13 @@ use bytes::Bytes;
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use multiraft_server_client::etcd_error::EtcdError;
+use multiraft_server_client::refusal::missing_group;
 use multiraft_server_client::{Channel, Client, Error, Failover, GroupRef, Options};
 use multiraft_server_service::config::GROUP_DOMAIN;
 use multiraft_server_service::error::ELSEWHERE;
 use multiraft_server_service::groups::route::Routes;
 use tonic::transport::Uri;
 use tonic::{Request, Response, Status};
-
-use crate::responses;
 
 /// A connection to one group, through one endpoint at a time.
 pub(crate) struct KeyClient<'a> {
@@ -234,7 +233,7 @@ fn group_reported_missing(failure: &Error) -> Option<GroupRef> {
     // The node's group domain is unknown, so everything after the first label is taken as that domain.
     let (_, domain) = host.split_once('.')?;
     let group = group_in_domain(&host, domain)?;
-    responses::reports_missing_group(status, &group).then_some(group)
+    missing_group(status).filter(|missing| *missing == group)
 }
 
 /// Returns the group that a host name selects on a node whose `--group-domain` is `domain`.

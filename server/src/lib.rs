@@ -15,7 +15,6 @@ mod log_files;
 mod log_repair;
 mod log_tool;
 pub mod program;
-mod responses;
 mod serve;
 pub mod stop;
 

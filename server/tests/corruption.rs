@@ -139,7 +139,7 @@ async fn the_only_replica_that_cannot_be_refilled_refuses_and_says_why() {
             let read = value(node).await.unwrap_err();
             let written = put(node.channel().await, GROUP, "key", "value").await;
             let refusals = [read, written.unwrap_err()];
-            let says_why = |status: &Status| status.message().contains("it is damaged, missing");
+            let says_why = |status: &Status| status.message().contains("has no usable state");
             wait::require(refusals.iter().all(says_why), refusals)
         })
         .await;

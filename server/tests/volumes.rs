@@ -100,7 +100,13 @@ async fn until_conflict(node: &Process) {
         (has_error(node, "another history"), node.log())
     })
     .await;
-    assert!(all(node.channel().await, GROUP).await.is_err());
+    let refusal = all(node.channel().await, GROUP).await.unwrap_err();
+    assert!(!refusal.message().contains("damaged"), "{refusal}");
+    until("the status has the conflict", || {
+        let (_, shown) = multiraft(&[node], &["node", "status", "--json"]);
+        (shown.contains(r#""withdrawal":"CONFLICT""#), shown)
+    })
+    .await;
     until("top names the conflict and a remedy", || {
         let (_, shown) = multiraft(&[node], &["top"]);
         (shown.contains("histor") && shown.contains("volume"), shown)

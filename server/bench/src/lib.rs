@@ -62,9 +62,7 @@ use multiraft::Authentication;
 use multiraft_logdb::Writes;
 use payload::MAX_PAYLOAD_BYTES;
 use raw::Raw;
-use report::{
-    AppendReport, CompactReport, LoadFields, RawAppend, RawRecovery, ReadReport, RecoverReport,
-};
+use report::AppendReport;
 use serde::Serialize;
 use serde_json::{Value, json};
 use shards::Shards;

@@ -25,6 +25,7 @@ pub mod groups;
 #[doc(hidden)]
 pub mod import;
 mod options;
+pub mod refusal;
 mod survey;
 pub mod text;
 pub mod tls;

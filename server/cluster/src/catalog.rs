@@ -18,6 +18,7 @@ use multiraft_proto::cluster::{
     ClusterRecord, GroupRecord, NodeRecord, NodeState, Records, SurveyResponse,
 };
 use multiraft_server_client::GroupRef;
+use multiraft_server_client::refusal::Advice;
 use tonic::Status;
 
 use crate::internal::{RECORDS_VERSION, tenant_of};
@@ -317,9 +318,9 @@ impl Catalog {
             },
         };
         id.and_then(|id| self.group(id)).ok_or_else(|| {
-            Status::not_found(format!(
+            Advice::InMessage.attach(Status::not_found(format!(
                 "the cluster has no group {group}: `multiraft group list` shows its groups"
-            ))
+            )))
         })
     }
 

@@ -7,10 +7,10 @@
 use std::error::Error as _;
 
 use multiraft_server_client::etcd_error::EtcdError;
+use multiraft_server_client::refusal::Advice;
 use tonic::{Code, Status};
 
 use super::failure::chain;
-use crate::responses;
 
 const UNKNOWN_OUTCOME: &str =
     "a write may have taken effect, or may do so later: read before you repeat it";
@@ -87,13 +87,13 @@ pub(super) fn for_status(what: &str, status: &Status) -> Option<&'static str> {
     {
         return Some(REFUSED_CERTIFICATE);
     }
-    // The node's message already tells the user what to do.
-    if responses::includes_advice(status) {
-        return None;
+    match Advice::of(status) {
+        Some(Advice::InMessage) => return None,
+        Some(Advice::OtherNode) => return Some(OTHER_NODE),
+        _ => {}
     }
     let concerns_directory = what.starts_with("cluster ") || what.starts_with("node ");
     Some(match status.code() {
-        Code::Unavailable if responses::suggests_other_node(status) => OTHER_NODE,
         Code::Unavailable | Code::NotFound if concerns_directory => "look at `multiraft node list`",
         // These two codes come from the transport: the server has stopped, is not a node, or expects Raft or TLS on that port.
         Code::Unknown | Code::Cancelled if is_write(what) => CLOSED_DURING_WRITE,
@@ -134,6 +134,7 @@ fn for_etcd_error(what: &str, error: EtcdError) -> Option<&'static str> {
 
 #[cfg(test)]
 mod tests {
+    use multiraft_engine::types::GroupId;
     use multiraft_kv::Refusal;
     use multiraft_kv::auth::AuthRefusal;
     use multiraft_server_service::error::BackendError;
@@ -157,7 +158,10 @@ mod tests {
                 Status::internal("frame with invalid size"),
                 Some(WRONG_PROTOCOL),
             ),
-            (Status::unavailable("deleted or replaced: try again"), None),
+            (Advice::InMessage.attach(Status::unavailable("")), None),
+            (BackendError::Elsewhere(GroupId(7)).into(), Some(OTHER_NODE)),
+            // The text decides nothing.
+            (Status::unavailable("ask another node"), Some(NO_QUORUM)),
             (refused(Refusal::TooLarge), None),
             (refused(Refusal::LeaseNotFound), None),
             (BackendError::UnknownName("a".to_owned()).into(), None),

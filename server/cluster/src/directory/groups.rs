@@ -23,6 +23,7 @@ use multiraft_proto::cluster::{
     ClusterRecord, CreateGroupsRequest, DeleteGroupRequest, GroupRecord, Policy,
     UndeleteGroupRequest, UpdateGroupRequest,
 };
+use multiraft_server_client::refusal::Advice;
 use tonic::Status;
 
 use super::fences::Fencing;
@@ -261,11 +262,11 @@ impl Directory {
             .all(|(key, value)| group.labels.get(key) == Some(value));
         let is_same = has_same_voters && has_same_policy && has_labels;
         is_same.then_some(group.group_id).ok_or_else(|| {
-            Status::already_exists(format!(
+            Advice::InMessage.attach(Status::already_exists(format!(
                 "the name {name} is taken by group {}, which has other settings: choose another name, or change that group \
                  with `multiraft group set`",
                 group.group_id
-            ))
+            )))
         })
     }
 

@@ -14,6 +14,7 @@
 
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::{NodeRecord, UpdateNodeRequest};
+use multiraft_server_client::refusal::Advice;
 use multiraft_server_planner::{Health, Planner};
 use tonic::Status;
 
@@ -117,9 +118,9 @@ impl Directory {
     pub fn update_node(&self, request: &UpdateNodeRequest) -> Result<Change, Status> {
         let id = request.node_id;
         let old = self.catalog.node(id).ok_or_else(|| {
-            Status::not_found(format!(
+            Advice::InMessage.attach(Status::not_found(format!(
                 "the cluster has no node {id}: `multiraft node list` shows its nodes"
-            ))
+            )))
         })?;
         let requested_state = Wish::try_from(request.wish)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;

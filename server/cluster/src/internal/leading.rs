@@ -9,6 +9,7 @@ use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{ClusterRecord, GroupRecord, NodeRecord};
+use multiraft_server_client::refusal::Advice;
 use tonic::Status;
 
 use crate::record::{is_sealed, label};
@@ -16,10 +17,10 @@ use crate::{Catalog, Change, Directory, directory_group, is_live, list, position
 
 /// Returns the error for a request that needs the directory's leader while none is reachable.
 pub fn no_leader() -> Status {
-    Status::unavailable(
+    Advice::InMessage.attach(Status::unavailable(
         "multiraft: the cluster's directory has no leader that this node reaches: existing groups are served, but nothing can be \
          created, changed or ruled out (see `multiraft node list`)",
-    )
+    ))
 }
 
 /// Returns the error for two copies of the records with divergent histories.
@@ -43,10 +44,10 @@ pub(super) fn check_log_is_current(
     if group.0 == directory_group(log.generation) && position(copy) <= position(log) {
         return Ok(());
     }
-    Err(Status::unavailable(
+    Err(Advice::InMessage.attach(Status::unavailable(
         "multiraft: a copy of the records is newer than the directory's log: if no other node leads the directory, run \
          `multiraft cluster recover`",
-    ))
+    )))
 }
 
 /// Returns the nodes that the leader must contact to compare copies of the records. The side with the newer copy sends it to the other.

@@ -19,6 +19,7 @@ use multiraft_proto::cluster::{
     ReportResponse, SubmitRequest,
 };
 use multiraft_server_client::ANSWER_BYTES;
+use multiraft_server_client::refusal::Advice;
 use multiraft_server_cluster::address;
 use multiraft_server_cluster::internal::follow;
 use tonic::service::Routes;
@@ -79,7 +80,14 @@ impl Agent {
             Ok(outcome) => Ok(outcome.into_inner()),
             // An error with a source comes from the tunnel, and not from the leader.
             Err(status) if std::error::Error::source(&status).is_some() => Err(no_leader()),
-            Err(status) => Err(Status::new(status.code(), status.message())),
+            // The tunnel's headers are dropped, and the leader's advice is kept.
+            Err(status) => {
+                let bare = Status::new(status.code(), status.message());
+                Err(match Advice::of(&status) {
+                    Some(advice) => advice.attach(bare),
+                    None => bare,
+                })
+            }
         }
     }
 }

@@ -13,9 +13,11 @@ use multiraft_engine::raft::progress::ProgressState;
 use multiraft_engine::raft::recovery::RecoveryRefusal;
 use multiraft_engine::shard::{FollowerStatus, GroupStatus};
 use multiraft_engine::snapshot::SnapshotError;
+use multiraft_engine::state_machine::{GroupError, Withdrawal};
 use multiraft_engine::traits::{MAX_HOST_BYTES, PeerAddress};
 use multiraft_engine::types::{GroupId, Index, NodeId};
 use multiraft_proto::admin;
+use multiraft_proto::admin::group_status::Withdrawal as ApiWithdrawal;
 use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::{GroupConfig, MemberConfig};
 use tonic::Status;
@@ -185,9 +187,32 @@ pub fn group_status(status: &GroupStatus, log_bytes: u64, name: String) -> admin
             .map(|follower| follower_status(follower, status.last))
             .collect(),
         failure: (status.failure.as_ref()).map_or_else(String::new, ToString::to_string),
+        withdrawal: api_withdrawal(status.failure.as_ref().and_then(GroupError::withdrawal)).into(),
         name,
         command_format: status.membership.formats.in_force(),
         ..admin::GroupStatus::default()
+    }
+}
+
+fn api_withdrawal(reason: Option<Withdrawal>) -> ApiWithdrawal {
+    match reason {
+        None => ApiWithdrawal::NotWithdrawn,
+        Some(Withdrawal::Conflict) => ApiWithdrawal::Conflict,
+        Some(Withdrawal::Kept) => ApiWithdrawal::Kept,
+        Some(Withdrawal::RolledBack) => ApiWithdrawal::RolledBack,
+        Some(Withdrawal::Uncounted) => ApiWithdrawal::Uncounted,
+    }
+}
+
+/// Returns the reason if a replica has *withdrawn*, which means that it has stopped serving but keeps its data. For example, its log
+/// has diverged from a peer's.
+pub(crate) fn withdrawal(status: &admin::GroupStatus) -> Option<Withdrawal> {
+    match status.withdrawal() {
+        ApiWithdrawal::NotWithdrawn => None,
+        ApiWithdrawal::Conflict => Some(Withdrawal::Conflict),
+        ApiWithdrawal::Kept => Some(Withdrawal::Kept),
+        ApiWithdrawal::RolledBack => Some(Withdrawal::RolledBack),
+        ApiWithdrawal::Uncounted => Some(Withdrawal::Uncounted),
     }
 }
 

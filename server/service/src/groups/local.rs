@@ -170,7 +170,7 @@ impl Backend for HostBackend {
             .propose_timed(group, command, self.request_timeout, timeline);
         let attempt = self.attempts.begin(group, self.node_info.node);
         let outcome = proposal.await.inspect(|_| attempt.succeed());
-        outcome.map_err(|error| self.refine_unknown_group(propose_error(error)))
+        outcome.map_err(|error| self.refine(propose_error(error)))
     }
 
     async fn read_barrier(&self, group: GroupId) -> Result<Index, BackendError> {
@@ -180,7 +180,7 @@ impl Backend for HostBackend {
             .read_index_within(group, self.request_timeout)
             .await;
         let index = index.inspect(|_| attempt.succeed());
-        index.map_err(|error| self.refine_unknown_group(read_error(error)))
+        index.map_err(|error| self.refine(read_error(error)))
     }
 
     /// Checks that the local replica may serve a serializable read, however stale the replica is.
@@ -189,10 +189,10 @@ impl Backend for HostBackend {
     fn check_local(&self, group: GroupId) -> Result<Index, BackendError> {
         // A replica is "sealed" if its group is deleted, or has recovered from a lost quorum without it. It must never serve again.
         if self.records.is_sealed(group, self.node_info.node) {
-            return Err(self.refine_unknown_group(BackendError::UnknownGroup(group)));
+            return Err(self.refine(BackendError::UnknownGroup(group)));
         }
         match self.events.standing(group) {
-            Standing::Absent => Err(self.refine_unknown_group(BackendError::UnknownGroup(group))),
+            Standing::Absent => Err(self.refine(BackendError::UnknownGroup(group))),
             Standing::Witness | Standing::NoState => Err(self.no_data_error(group)),
             // The replica has a state, and is either still catching up after its start, or has caught up.
             Standing::Replaying | Standing::Current => {

@@ -32,9 +32,7 @@ const NODE_CHECKS_PER_PERIOD: u32 = 5;
 
 /// Returns the error that ends a stream during an eviction.
 pub(crate) fn eviction() -> BackendError {
-    BackendError::Unavailable(
-        "this node is cut off, or its disk is full or hangs: ask another node".to_owned(),
-    )
+    BackendError::Unfit("this node is cut off, or its disk is full or hangs".to_owned())
 }
 
 /// Checks the groups that have waiting clients, and wakes those clients during an outage.

@@ -305,8 +305,8 @@ impl LocalRecords {
             )))
         };
         let Some(cluster) = catalog.cluster() else {
-            let why = "this node is not enrolled, and knows no tenants: ask another node";
-            return Err(BackendError::Unavailable(why.to_owned()).into());
+            let why = "this node is not enrolled, and knows no tenants";
+            return Err(BackendError::Unfit(why.to_owned()).into());
         };
         let record = catalog.of_tenant_from(claim.directory_id, tenant);
         if record.is_none() && claim.directory_id != cluster.directory_id {

@@ -2,6 +2,7 @@
 
 use multiraft_kv::auth::AuthRefusal;
 use multiraft_kv::{KvError, Refusal};
+use multiraft_server_client::refusal::Advice;
 use tonic::{Code, Status};
 
 use crate::error::caused_by;
@@ -56,19 +57,24 @@ fn auth_code(refusal: AuthRefusal) -> Code {
     }
 }
 
+fn ask_other_node(message: String) -> Status {
+    Advice::OtherNode.attach(Status::unavailable(message))
+}
+
 /// Returns the status for a request that the state machine could not serve.
 pub fn failed(error: &KvError) -> Status {
     let code = match error {
         KvError::Refused(refusal) => return refused(*refusal),
         // These errors are transient and can be frequent, so they are not logged.
-        KvError::BeingRemoved(_) | KvError::BeingRestored(_) | KvError::Behind { .. } => {
+        KvError::BeingRemoved(_) | KvError::BeingRestored(_) => {
             return Status::unavailable(error.to_string());
         }
+        KvError::Behind { .. } => return ask_other_node(error.to_string()),
         // `passes()` is true for a transient error of the store, which is not logged either.
-        KvError::Store(store) if store.passes() => return Status::unavailable(error.to_string()),
+        KvError::Store(store) if store.passes() => return ask_other_node(error.to_string()),
         // The group's local data is corrupt, and the node replaces it.
         error if error.is_damage() => {
-            return Status::unavailable(format!(
+            return ask_other_node(format!(
                 "{error}: this node gets the group's data anew; ask another node"
             ));
         }

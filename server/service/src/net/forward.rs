@@ -321,9 +321,8 @@ impl Forwarder {
             catalog.group(group.0).is_none() && self.fitness(*group) == Fitness::Unable
         };
         if self.replicas().groups().iter().any(is_unnamed) {
-            let reason =
-                "this node has replicas whose names it does not know yet: ask another node";
-            return Err(BackendError::Unavailable(reason.to_owned()).into());
+            let reason = "this node has replicas whose names it does not know yet";
+            return Err(BackendError::Unfit(reason.to_owned()).into());
         }
         Ok(())
     }
@@ -342,9 +341,9 @@ impl Forwarder {
         let is_name_unknown = route.group_id.is_none();
         if is_name_unknown && method.has_response_stream() && self.replicas().has_unready_replica()
         {
-            return Err(Status::unavailable(
-                "multiraft: the group's name is unknown on this node, which has replicas without names: ask another node",
-            ));
+            let reason =
+                "the group's name is unknown on this node, which has replicas without names";
+            return Err(BackendError::Unfit(reason.to_owned()).into());
         }
         Ok(())
     }

@@ -15,6 +15,7 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use multiraft_engine::error::ReadError;
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::state_machine::{GroupError, Withdrawal};
 use multiraft_engine::types::{GroupId, Index};
@@ -24,6 +25,7 @@ use multiraft_proto::admin::{
     BackUpRequest, BackUpResponse, ImportOptions, ImportRequest, ImportResponse,
 };
 use multiraft_proto::etcdserverpb::{ResponseHeader, SnapshotResponse};
+use multiraft_server_client::refusal::Advice;
 use sha2::{Digest, Sha256};
 use tokio::io::AsyncReadExt;
 use tokio::runtime::Handle;
@@ -98,7 +100,13 @@ impl Operations {
             (point.index, point.is_confirmed)
         } else {
             let read = self.node.host.read_index(group).await;
-            let index = read.map_err(|error| Status::unavailable(error.to_string()))?;
+            let index = read.map_err(|error| {
+                let status = Status::unavailable(error.to_string());
+                match error {
+                    ReadError::Stateless(_) => Advice::OtherNode.attach(status),
+                    _ => status,
+                }
+            })?;
             (index, true)
         };
         Ok(Export {

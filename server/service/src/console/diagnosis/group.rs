@@ -16,17 +16,12 @@ use multiraft_proto::node::member_config::Role;
 use multiraft_server_cluster::is_directory;
 
 use super::{
-    LAG_ENTRIES, at_quota, command, endpoints, is_down, is_up, last_resort, list, partition,
+    LAG_ENTRIES, at_quota, command, endpoints, is_down, is_up, label, last_resort, list, partition,
     planner, problem, remedy, start, title,
 };
 use crate::config::{is_at_quota, is_near_quota};
 use crate::console::directory::Directory;
-
-/// Returns the reason if a replica has *withdrawn*, which means that it has stopped serving but keeps its data. For example, its log
-/// has diverged from a peer's. The reason is parsed from the replica's failure message.
-fn withdrawal(status: &GroupStatus) -> Option<Withdrawal> {
-    Withdrawal::named_in(&status.failure)
-}
+use crate::groups::convert::withdrawal;
 
 /// Returns a group's problems, the worst first. The first of `replicas` must be the most up to date.
 pub fn of_group(
@@ -236,14 +231,14 @@ impl Group<'_> {
                 .iter()
                 .flat_map(|replica| &replica.status)
                 .any(|status| status.leader_id != 0);
-            let is_damaged = self
+            let has_stopped_replica = self
                 .replicas
                 .iter()
                 .any(|replica| self.damage_problem(replica).is_some());
             let cause = format!(
                 "A majority of its voters runs, and has elected no leader.{}",
-                if is_damaged {
-                    " A damaged replica cannot lead."
+                if has_stopped_replica {
+                    " A replica that is damaged or has stopped cannot lead."
                 } else {
                     ""
                 }
@@ -376,11 +371,13 @@ impl Group<'_> {
         let (node, failure) = (replica.node_id, &replica.status.as_ref()?.failure);
         if let Some(withdrawal) = replica.status.as_ref().and_then(withdrawal) {
             let cause = format!("Node {node} has no vote: {}.", withdrawal.cause());
-            return Some(self.problem(
-                Health::Damaged,
-                cause,
-                vec![remedy(withdrawal.remedy(), "")],
-            ));
+            let group = label(self.newest_status.group_id, &self.newest_status.name);
+            let remedies = vec![remedy(withdrawal.remedy(), "")];
+            // A withdrawal is as severe as damage, but the replica's state is intact.
+            return Some(Problem {
+                title: format!("{group} has a stopped replica"),
+                ..self.problem(Health::Damaged, cause, remedies)
+            });
         }
         let (cause, advice) = if !failure.is_empty() {
             (
@@ -485,7 +482,7 @@ mod tests {
             group_id: 7,
             leader_id: 2,
             members,
-            ..GroupStatus::default()
+            ..replica.status.clone().unwrap_or_default()
         });
         let found = of_group(
             &[Replica {
@@ -509,6 +506,25 @@ mod tests {
                 "Group 7 has no leader"
             ]
         );
+    }
+
+    #[test]
+    fn a_withdrawn_replica_is_not_called_damaged() {
+        let status = Some(GroupStatus {
+            withdrawal: multiraft_proto::admin::group_status::Withdrawal::Conflict.into(),
+            ..GroupStatus::default()
+        });
+        let replica = Replica {
+            status,
+            ..Replica::default()
+        };
+        let titles = titles(replica, true);
+        assert!(
+            titles
+                .iter()
+                .any(|it| it.ends_with("has a stopped replica"))
+        );
+        assert!(!titles.concat().contains("damaged"), "{titles:?}");
     }
 
     #[test]

@@ -82,9 +82,14 @@ impl EventHub {
         }
     }
 
+    /// Returns the reason if the replica has stopped serving, but keeps its data.
+    pub(crate) fn withdrawal(&self, group: GroupId) -> Option<Withdrawal> {
+        self.node_state.lock().withdrawn.get(&group).copied()
+    }
+
     /// Whether the replica has stopped because its log conflicts with those of its peers.
     pub(crate) fn is_in_conflict(&self, group: GroupId) -> bool {
-        self.node_state.lock().withdrawn.get(&group) == Some(&Withdrawal::Conflict)
+        self.withdrawal(group) == Some(Withdrawal::Conflict)
     }
 
     /// Counts the replicas that have stopped serving for this reason, but keep their data.

@@ -14,6 +14,7 @@
 use bytes::Bytes;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::{ApplyOutcome, Credentials, Refusal, fence};
+use multiraft_server_client::refusal::Advice;
 use tonic::{Request, Status};
 
 use super::Gate;
@@ -121,8 +122,6 @@ impl<B: Backend> Gate<B> {
 }
 
 fn fence_error(group: GroupId) -> Status {
-    BackendError::Unavailable(format!(
-        "group {group} was renamed, deleted or replaced: try again"
-    ))
-    .into()
+    let cause = format!("group {group} was renamed, deleted or replaced: try again");
+    Advice::InMessage.attach(BackendError::Unavailable(cause).into())
 }

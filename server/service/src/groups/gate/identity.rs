@@ -24,6 +24,7 @@ use std::sync::Arc;
 
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_kv::Credentials;
+use multiraft_server_client::refusal::{Advice, with_missing_group};
 use multiraft_server_client::{GROUP_METADATA, GroupRef};
 use multiraft_server_cluster::internal::names;
 use multiraft_server_cluster::{is_directory, is_live};
@@ -132,9 +133,10 @@ impl<B: Backend> Gate<B> {
                 "group {group} is the cluster's directory: `multiraft group list` and `multiraft node list` show its records"
             ))),
             Some(false) if self.backend.check_local(group).is_err() => {
-                Err(Status::not_found(format!(
+                let status = Advice::InMessage.attach(Status::not_found(format!(
                     "group {group} was deleted: `multiraft group list --deleted` shows whether it can be brought back"
-                )))
+                )));
+                Err(with_missing_group(status, &GroupRef::Id(group)))
             }
             Some(_) | None => Ok((group, name)),
         }

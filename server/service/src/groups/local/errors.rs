@@ -2,7 +2,6 @@
 
 use multiraft_engine::error::{ProposeError, ReadError};
 use multiraft_engine::raft::effects::Refusal;
-use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::types::GroupId;
 
 use super::HostBackend;
@@ -26,31 +25,22 @@ impl HostBackend {
         if let Some(members) = self.events.data_elsewhere(group) {
             return read_error(ReadError::Witness(members));
         }
-        // The replica has stopped because its log conflicts with those of its peers.
-        if self.events.is_in_conflict(group) {
-            let (cause, remedy) = (Withdrawal::Conflict.cause(), Withdrawal::Conflict.remedy());
-            return BackendError::Unavailable(format!("group {group}: {cause}. {remedy}"));
-        }
-        no_state_error(group)
+        self.refine(BackendError::Stateless(group))
     }
 
-    /// Turns `UnknownGroup` into `Elsewhere` if the group is known to exist on other nodes.
-    pub(super) fn refine_unknown_group(&self, error: BackendError) -> BackendError {
+    /// Makes an error of the engine more precise:
+    /// - `UnknownGroup` becomes `Elsewhere` if the group is known to exist on other nodes.
+    /// - `Stateless` becomes `Withdrawn` if the replica has stopped serving but keeps its data.
+    pub(super) fn refine(&self, error: BackendError) -> BackendError {
         match error {
             BackendError::UnknownGroup(group) if self.is_elsewhere(group) => {
                 BackendError::Elsewhere(group)
             }
+            BackendError::Stateless(group) => (self.events.withdrawal(group))
+                .map_or(error, |reason| BackendError::Withdrawn(group, reason)),
             error => error,
         }
     }
-}
-
-/// Returns the error of a replica that has no usable state.
-fn no_state_error(group: GroupId) -> BackendError {
-    BackendError::Unavailable(format!(
-        "group {group} has no usable state on this node: it is damaged, missing or still being restored; ask another \
-         node, or import a backup if no other member has it (`multiraft group status {group}` shows the cause)"
-    ))
 }
 
 pub(super) fn propose_error(error: ProposeError) -> BackendError {
@@ -58,7 +48,7 @@ pub(super) fn propose_error(error: ProposeError) -> BackendError {
         ProposeError::UnknownGroup(group) => BackendError::UnknownGroup(group),
         ProposeError::Refused(Refusal::NoLeader) => BackendError::NoLeader,
         ProposeError::Refused(Refusal::Busy) => BackendError::Busy,
-        ProposeError::Stateless(group) => no_state_error(group),
+        ProposeError::Stateless(group) => BackendError::Stateless(group),
         ProposeError::DiskFull => BackendError::DiskFull,
         // The proposal's outcome is unknown, as it is after a timeout.
         ProposeError::Unknown => BackendError::Timeout,
@@ -74,7 +64,7 @@ pub(super) fn read_error(error: ReadError) -> BackendError {
         ReadError::UnknownGroup(group) => BackendError::UnknownGroup(group),
         ReadError::Refused(Refusal::NoLeader) => BackendError::NoLeader,
         ReadError::Refused(Refusal::Busy) => BackendError::Busy,
-        ReadError::Stateless(group) => no_state_error(group),
+        ReadError::Stateless(group) => BackendError::Stateless(group),
         ReadError::Fenced(_) => BackendError::Fenced,
         ReadError::Stopped => BackendError::Stopped,
         error => BackendError::Unavailable(error.to_string()),

@@ -112,8 +112,8 @@ impl HostBackend {
             Streams::Evict => Err(eviction()),
             // The replica has no state, and `check_local` returns the error that says why.
             Streams::LackState => self.check_local(group).map(drop),
-            Streams::Wait(why) => Err(BackendError::Unavailable(format!(
-                "this node's replica of group {group} {why}: ask another node"
+            Streams::Wait(why) => Err(BackendError::Unfit(format!(
+                "this node's replica of group {group} {why}"
             ))),
         }
     }

@@ -69,7 +69,7 @@ impl HostBackend {
         {
             // A witness stores no data, so it has nothing to catch up on. Another replay begins if it gets data later.
             Ok(_) | Err(ReadError::Witness(_)) => self.events.end_replay(group, replay),
-            Err(error) => return Err(self.refine_unknown_group(read_error(error))),
+            Err(error) => return Err(self.refine(read_error(error))),
         }
         Ok(())
     }

@@ -51,8 +51,8 @@ impl Forwarder {
                 return self.route_to_node(metadata, extensions, method);
             }
             if is_joining {
-                let reason = "this node is not enrolled yet: ask another node".to_owned();
-                return Err(BackendError::Unavailable(reason).into());
+                let reason = "this node is not enrolled yet".to_owned();
+                return Err(BackendError::Unfit(reason).into());
             }
             let local_lookup = self
                 .resolve_without_audit(metadata, extensions)

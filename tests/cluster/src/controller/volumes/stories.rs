@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use multiraft_proto::admin::GroupStatus;
-use multiraft_proto::admin::group_status::Role;
+use multiraft_proto::admin::group_status::{Role, Withdrawal};
 use rand::RngExt;
 use rand::seq::SliceRandom;
 use tonic::Status;
@@ -141,7 +141,7 @@ impl Stage<'_> {
             let replicas = self.controller.replicas(node).await?;
             let replica = replicas.iter().find(|it| it.group_id == group);
             let is_in_doubt = replica.is_some_and(|it| {
-                it.failure.contains("another history") && (is_witness || it.first_index > 1)
+                it.withdrawal() == Withdrawal::Conflict && (is_witness || it.first_index > 1)
             });
             let has_rejoined =
                 replica.is_some_and(|it| it.leader_id != 0 && self.has_role(node, it));
