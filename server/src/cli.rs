@@ -53,9 +53,10 @@ use kv::kv_args::{DelArgs, GetArgs, KeyArgs, KeyCompactArgs, KeyWatchArgs, PutAr
 pub(crate) use log_args::{LogArgs, LogCommand, LogDirArgs, LogDumpArgs, Quarantine, RepairArgs};
 pub(crate) use logging::{Logging, start_logging};
 pub(crate) use multiraft_server_client::text::escape;
+pub(crate) use node::event_line::{coloured_line, plain_line};
 use node::node_args::{DrainArgs, NodeStatusArgs};
 pub(crate) use output::{print_line, print_message, print_note};
-pub(crate) use status_table::summary_table;
+pub(crate) use status_table::{node_table, summary_table};
 
 #[cfg(test)]
 mod tests;

@@ -22,7 +22,7 @@ use multiraft_proto::cluster::InitRequest;
 use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{Event, GroupConfig, MemberConfig, WatchRequest};
-use multiraft_server_client::{Options, cluster};
+use multiraft_server_client::{ANSWER_BYTES, Options, cluster};
 use multiraft_server_service::api::console::merge::is_directory;
 use multiraft_server_service::config::Config;
 use multiraft_server_service::node::{Node, NodeError};
@@ -32,8 +32,8 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use crate::cli::{
-    ANSWER_BYTES, DevArgs, Failure, RAFT_PORT_OFFSET, coloured_line, node_table, plain_line,
-    print_line, print_message, summary_table,
+    DevArgs, Failure, RAFT_PORT_OFFSET, coloured_line, node_table, plain_line, print_line,
+    print_message, summary_table,
 };
 use crate::stop::StopSignals;
 

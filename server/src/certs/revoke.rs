@@ -172,10 +172,10 @@ fn add_to_crl(
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
+    use clap::FromArgMatches;
 
     use super::*;
-    use crate::cli::{Cli, Command};
+    use crate::cli::{CertsSubcommand, tree};
 
     /// Follows the steps of a CA rotation in `docs/operations/recovery.md`.
     #[test]
@@ -184,10 +184,10 @@ mod tests {
         let [old, new] = [dirs[0].path(), dirs[1].path()];
         let certs = |dir: &Path, line: String| {
             let line = format!("multiraft certs {line} --dir {}", dir.display());
-            let Command::Certs(args) = Cli::parse_from(line.split(' ')).command else {
-                unreachable!("the line says so");
-            };
-            assert!(crate::certs::run(&args.command).is_ok(), "{line}");
+            let matches = tree::command().get_matches_from(line.split(' '));
+            let matches = matches.subcommand_matches("certs").expect("it is given");
+            let subcommand = CertsSubcommand::from_arg_matches(matches).expect("it is parsed");
+            assert!(subcommand.run().is_ok(), "{line}");
         };
         let revoke = |dir: &Path, name: &str| {
             certs(dir, format!("client --name {name}"));

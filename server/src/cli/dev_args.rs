@@ -6,8 +6,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-
-use super::LoggingArgs;
+use multiraft_server_service::config::args::LoggingArgs;
 
 /// The difference between a node's Raft port and its API port in `multiraft dev`.
 pub(crate) const RAFT_PORT_OFFSET: u16 = 100;

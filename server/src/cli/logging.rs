@@ -2,12 +2,13 @@
 
 use std::io::{self, IsTerminal};
 
+use multiraft_server_service::config::args::{LogFormat, LoggingArgs};
 use multiraft_server_service::telemetry::log_queue::LogQueue;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{EnvFilter, Registry, fmt, reload};
 
-use super::{Failure, LogFormat, LoggingArgs};
+use super::Failure;
 
 /// A handle to the diagnostic log. A background thread writes the lines, and dropping the handle waits for the queued ones.
 pub(crate) struct Logging {

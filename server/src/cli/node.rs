@@ -2,7 +2,7 @@
 //!
 //! The directory (the cluster's metadata group) stores a mode for each node, such as maintenance. The API calls that mode `Wish`.
 
-mod event_line;
+pub(super) mod event_line;
 pub(super) mod node_args;
 mod node_commands;
 mod watch;

@@ -4,6 +4,7 @@ use std::fs::OpenOptions;
 use std::io;
 
 use clap::ValueEnum;
+use multiraft_server_service::config::args::{LogFormat, LoggingArgs};
 use multiraft_server_service::telemetry::log_queue::LogQueue;
 use serde_json::Value;
 use tracing::field::{Field, Visit};
@@ -17,7 +18,6 @@ use tracing_subscriber::prelude::*;
 use tracing_subscriber::registry::LookupSpan;
 
 use super::flags::Flags;
-use crate::cli::{LogFormat, LoggingArgs};
 
 /// The log's level, format and outputs.
 #[derive(Debug)]

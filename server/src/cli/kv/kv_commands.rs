@@ -16,10 +16,9 @@ use multiraft_proto::mvccpb::KeyValue;
 use multiraft_proto::mvccpb::event::EventType;
 use tokio_stream::StreamExt;
 
-use crate::cli::output::{print_response, print_value};
+use crate::cli::output::{json_line, print_response, print_value};
 use crate::cli::{
-    DelArgs, Failure, GetArgs, KeyArgs, KeyCompactArgs, KeyWatchArgs, PutArgs, escape, json_line,
-    print_line,
+    DelArgs, Failure, GetArgs, KeyArgs, KeyCompactArgs, KeyWatchArgs, PutArgs, escape, print_line,
 };
 use crate::key_client::{KeyClient, revision_request};
 

@@ -136,7 +136,7 @@ fn each_kind_has_a_line() {
 /// The rules of proto3's JSON form, by a reader that knows no protobuf: names in lower camel case, 64-bit
 /// numbers as text, smaller ones as numbers, times as RFC 3339 says.
 fn check_json(event: &Event) {
-    let line = crate::cli::json_line("watch", event).unwrap();
+    let line = crate::cli::output::json_line("watch", event).unwrap();
     assert!(!line.contains('\n'), "{line}");
     let json: serde_json::Value = serde_json::from_str(&line).unwrap();
     let mut json = json.as_object().unwrap().clone();
