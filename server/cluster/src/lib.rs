@@ -25,7 +25,6 @@ pub mod founding;
 #[doc(hidden)]
 pub mod internal;
 mod record;
-mod released;
 mod tenures;
 
 pub use catalog::{Catalog, position};

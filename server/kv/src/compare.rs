@@ -201,7 +201,7 @@ impl Comparisons {
     }
 
     /// Records an applied check. Returns the part of the history that this member must hash, unless its hash is already known.
-    pub(crate) fn record_check(&mut self, applied: &AppliedCheck) -> Option<Part> {
+    pub fn record_check(&mut self, applied: &AppliedCheck) -> Option<Part> {
         let (group, check) = (applied.group, &applied.check);
         let start_index = match check.begun_by {
             0 => applied.index.0,
@@ -240,7 +240,7 @@ impl Comparisons {
     }
 
     /// Records this member's hash for the group's latest comparison.
-    pub(crate) fn set_own_hash(&mut self, group: GroupId, own_hash: u32) {
+    pub fn set_own_hash(&mut self, group: GroupId, own_hash: u32) {
         if let Some(comparison) = self.groups.get_mut(&group) {
             comparison.own_hash = Some(own_hash);
         }

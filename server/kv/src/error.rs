@@ -151,9 +151,6 @@ pub enum StoreError {
         "key-value store: it is opened anew after a write that failed; try again later, or ask another node"
     )]
     Stopped,
-    /// This variant is never returned, because damage affects only one group. It remains for compatibility.
-    #[error("key-value store: it was damaged and is now in {}; restart this node", .0.display())]
-    Ruined(PathBuf),
     /// The store's directory cannot be created or read. Check its permissions and the free space.
     #[error("key-value store: its directory: {0}")]
     Directory(#[from] std::io::Error),
@@ -179,7 +176,7 @@ impl StoreError {
     /// Whether the failed call is worth retrying: the disk is full, the store is being reopened, or the error [`is_transient`].
     ///
     /// The store recovers from these errors by itself, or soon reports a different error in their place.
-    pub(crate) fn is_retryable(&self) -> bool {
+    pub fn is_retryable(&self) -> bool {
         matches!(self, Self::Full | Self::Stopped) || is_transient(self)
     }
 
@@ -202,7 +199,7 @@ impl StoreError {
     pub(super) fn is_damage(&self) -> bool {
         match self {
             Self::Damaged { .. } | Self::Mismatch { .. } => true,
-            Self::Directory(_) | Self::Full | Self::Stopped | Self::Ruined(_) => false,
+            Self::Directory(_) | Self::Full | Self::Stopped => false,
             Self::Storage(source) | Self::File { source, .. } => indicates_damage(source),
         }
     }

@@ -28,7 +28,6 @@
 //! | `machine/scheduler`, `machine/replace` | Background work, and restoring or removing a group |
 //! | `snapshot`, `store` | A group's state as one stream, and the embedded store |
 //! | [`backup`], `bolt` | A group as an etcd database, and that database's file format |
-//! | `compat` | The public names that earlier releases gave to some methods |
 //!
 //! Invariants:
 //! - Equal logs give equal states on all replicas, regardless of batching and crashes. The responses are equal too, except that a
@@ -51,7 +50,6 @@ pub mod check;
 pub mod clock;
 pub mod command;
 pub mod compare;
-mod compat;
 mod contain;
 mod digest;
 pub mod disk_space;

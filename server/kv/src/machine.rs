@@ -45,7 +45,7 @@ use names::Names;
 use options::Ports;
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-pub use read_only_txn::ReadConsistency as Consultation;
+pub use read_only_txn::ReadConsistency;
 use replace::ReplaceLocks;
 use scans::ScanBudget;
 use scheduler::Scheduler;

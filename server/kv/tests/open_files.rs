@@ -102,7 +102,7 @@ fn no_call_of_the_engine_fails_for_lack_of_descriptors() {
 
     let machine = open();
     let taken = take_all_descriptors();
-    assert!(matches!(get(&machine), Err(KvError::Store(error)) if error.passes()));
+    assert!(matches!(get(&machine), Err(KvError::Store(error)) if error.is_retryable()));
     assert_eq!(
         put(&machine, 2),
         Response::Skipped,

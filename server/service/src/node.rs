@@ -137,8 +137,8 @@ impl Node {
             let flushed = host.shut_down();
             log.close();
             match flushed {
-                // `passes` means that the error is transient. The log still has the entries that the store could not write.
-                Err(KvError::Store(error)) if error.passes() => {
+                // The log still has the entries that the store could not write.
+                Err(KvError::Store(error)) if error.is_retryable() => {
                     tracing::warn!(%error, "the next start applies again what the store lacks");
                     Ok(())
                 }

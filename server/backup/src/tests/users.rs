@@ -44,7 +44,7 @@ fn restored(bench: &Bench, point: Point) -> (bool, Time, bool) {
     let snapshot = bench.archive.fetch(&plan, &AtomicU64::new(0)).unwrap();
     bench.load(&plan).unwrap();
     (
-        bench.machine.is_open(COPY),
+        bench.machine.is_auth_disabled(COPY),
         snapshot.moment.time,
         snapshot.users_changed_by.is_some(),
     )

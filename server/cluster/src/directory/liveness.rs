@@ -127,7 +127,7 @@ impl Directory {
     }
 
     /// Returns the nodes that are neither up nor retired.
-    pub(crate) fn nodes_not_up(&self) -> impl Iterator<Item = &NodeRecord> {
+    pub fn nodes_not_up(&self) -> impl Iterator<Item = &NodeRecord> {
         self.unretired_nodes()
             .filter(|node| !self.is_up(node.node_id))
     }

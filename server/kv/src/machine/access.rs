@@ -44,7 +44,7 @@ impl KvMachine {
 
     /// Whether a request appears to come from one of the group's users. This is an estimate that never blocks: if the group's
     /// state is not available at once, as while an entry is being applied, only the token's signature is checked.
-    pub(crate) fn seems_authenticated(&self, group: GroupId, credentials: &Credentials) -> bool {
+    pub fn seems_authenticated(&self, group: GroupId, credentials: &Credentials) -> bool {
         let Some(slot) = self.inner.find_slot(group) else {
             return false;
         };
@@ -68,7 +68,7 @@ impl KvMachine {
     }
 
     /// Whether a group's authentication is known to be disabled. Never waits.
-    pub(crate) fn is_auth_disabled(&self, group: GroupId) -> bool {
+    pub fn is_auth_disabled(&self, group: GroupId) -> bool {
         let slots = self.inner.slots.read();
         let slot = slots.get(&group);
         slot.is_some_and(|slot| slot.is_auth_disabled.load(Ordering::Relaxed))
@@ -176,7 +176,7 @@ impl KvMachine {
 
     /// Runs `query` on a group's auth rules, and returns a response header with its result. The group must have applied
     /// the entry `needed`.
-    pub(crate) fn query_auth<T>(
+    pub fn query_auth<T>(
         &self,
         group: GroupId,
         needed: Index,

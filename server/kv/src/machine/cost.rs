@@ -128,7 +128,7 @@ impl KvMachine {
 
     /// Works like [`Self::reach`], for a read-only transaction that is evaluated without the log. Only the key visits of its ranges
     /// are counted. Its values are not: fetching them blocks no other request, and the time for that is charged separately.
-    pub(crate) fn reach_of_read_only_txn(&self, id: GroupId, txn: &TxnRequest) -> Option<Reach> {
+    pub fn reach_of_read_only_txn(&self, id: GroupId, txn: &TxnRequest) -> Option<Reach> {
         let mut reach = Reach::default();
         reach.add_txn(txn);
         // The visit of a single key is not worth counting.
@@ -204,7 +204,7 @@ impl KvMachine {
 impl Reach {
     /// Whether the request can store more bytes than it carries. For example, a put with `ignore_value` stores the key's old value
     /// again. The stored size then depends on the requests that are applied before this one.
-    pub(crate) fn amplifies_writes(&self) -> bool {
+    pub fn amplifies_writes(&self) -> bool {
         self.auth_change.is_some() || self.ranges.iter().any(|range| range.usage == KeyUse::Copy)
     }
 

@@ -67,13 +67,13 @@ impl KvMachine {
 
     /// Whether the last checkpoint (a write of applied changes to the store) failed for lack of disk space. The changes stay in
     /// memory meanwhile.
-    pub(crate) fn is_store_full(&self) -> bool {
+    pub fn is_store_full(&self) -> bool {
         self.inner.store.space.is_full()
     }
 
     /// Measures the free disk space, and tests whether a failing disk works again. Call this a few times a second. It makes system
     /// calls.
-    pub(crate) fn refresh_disk_state(&self) {
+    pub fn refresh_disk_state(&self) {
         let space = &self.inner.store.space;
         // The changes that are only in memory will need disk space too.
         let unstored = self.inner.unstored_bytes.load(Ordering::Relaxed);

@@ -56,7 +56,7 @@ enum Source<T, V> {
 impl KvMachine {
     /// Subscribes to the group's newest revision. The value may be stale after the group's state is discarded. The channel closes
     /// when the group is removed from this node.
-    pub(crate) fn subscribe_to_revisions(&self, group: GroupId) -> watch::Receiver<i64> {
+    pub fn subscribe_to_revisions(&self, group: GroupId) -> watch::Receiver<i64> {
         // A group's *slot* holds its in-memory state and its locks.
         self.inner
             .find_or_create_slot(group)
@@ -86,7 +86,7 @@ impl KvMachine {
     }
 
     /// Works like [`Self::changes_now`], for an existing watcher.
-    pub(crate) fn changes_for_existing_watcher_now(
+    pub fn changes_for_existing_watcher_now(
         &self,
         id: GroupId,
         from: i64,
@@ -122,7 +122,7 @@ impl KvMachine {
     }
 
     /// Works like [`Self::changes`], for an existing watcher.
-    pub(crate) fn changes_for_existing_watcher(
+    pub fn changes_for_existing_watcher(
         &self,
         id: GroupId,
         from: i64,
@@ -211,12 +211,7 @@ impl KvMachine {
     /// - `Some(Some(state))`: the previous state.
     /// - `Some(None)`: the change has no previous state.
     /// - `None`: the answer is not available at once, so the caller must use `previous_state`.
-    #[expect(clippy::option_option, reason = "the released wrapper has this type")]
-    pub(crate) fn previous_state_now(
-        &self,
-        id: GroupId,
-        change: &Change,
-    ) -> Option<Option<Arc<Change>>> {
+    pub fn previous_state_now(&self, id: GroupId, change: &Change) -> Option<Option<Arc<Change>>> {
         if change.is_creation() {
             return Some(None);
         }
@@ -236,7 +231,7 @@ impl KvMachine {
 
     /// Returns the key's state before a change, for a watcher's `prev_kv`. Returns `None` if the key did not exist, or its
     /// history is compacted. As in etcd, a creation has no previous state, even if the same transaction has just deleted the key.
-    pub(crate) fn previous_state(
+    pub fn previous_state(
         &self,
         id: GroupId,
         change: &Change,

@@ -58,7 +58,7 @@ impl KvMachine {
     /// Returns `None` if a compaction or a snapshot has removed the revision that is read; the transaction must then go through the log.
     /// `should_continue` gets the bytes by which the response grows, and cancels the read by returning false. See
     /// [`Self::range_while`].
-    pub(crate) fn read_only_txn(
+    pub fn read_only_txn(
         &self,
         id: GroupId,
         min_applied: Index,

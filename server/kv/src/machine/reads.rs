@@ -240,7 +240,7 @@ impl KvMachine {
     /// returns `None` while the group is being changed.
     ///
     /// This method serves etcd's `Lock` call: while a client waits for a lock, the node checks the key of the lock's holder.
-    pub(crate) fn key_revisions_now(&self, id: GroupId, key: &[u8]) -> Option<(i64, i64)> {
+    pub fn key_revisions_now(&self, id: GroupId, key: &[u8]) -> Option<(i64, i64)> {
         let Some(slot) = self.inner.find_slot(id) else {
             return Some((0, 0));
         };
@@ -363,7 +363,7 @@ impl KvMachine {
     }
 
     /// Returns each group's id, its size in bytes, and whether etcd's CORRUPT alarm is raised for this replica. Never waits.
-    pub(crate) fn sizes_and_alarms(&self) -> Vec<(GroupId, u64, bool)> {
+    pub fn sizes_and_alarms(&self) -> Vec<(GroupId, u64, bool)> {
         let slots = self.inner.slots.read();
         slots
             .iter()

@@ -271,7 +271,7 @@ impl<'a> Replica<'a> {
                 | KvError::BeingRemoved(_),
             ) => {}
             Err(error) if error.is_damage() => self.report(id, error),
-            Err(KvError::Store(error)) if error.passes() => self.expect_damage(error),
+            Err(KvError::Store(error)) if error.is_retryable() => self.expect_damage(error),
             Err(error) => self.restart(error),
         }
         result.ok()

@@ -67,12 +67,15 @@ impl Shipping {
             return;
         };
         let machine = shipper.node.host.machine();
-        // `survey` lists all groups on this node. A group's version changes with its data, so it later shows whether the group has
-        // changed during the stop.
+        // A group's version changes with its data, so it later shows whether the group has changed during the stop.
         let version = |(group, _, _)| Some((group, shipper.version(group)?));
         shipper.duties.get_or_init(|| Duties {
             led: shipper.led(),
-            versions: machine.survey().into_iter().filter_map(version).collect(),
+            versions: machine
+                .sizes_and_alarms()
+                .into_iter()
+                .filter_map(version)
+                .collect(),
         });
     }
 

@@ -126,7 +126,7 @@ impl Reporter {
     fn add_storage_problems(&self, groups: &mut [(u32, Health)]) -> Vec<u32> {
         let NodeParts { host, gate, .. } = self.node();
         let mut without_room = Vec::new();
-        for (group, bytes, is_corrupt) in host.machine().survey() {
+        for (group, bytes, is_corrupt) in host.machine().sizes_and_alarms() {
             let lacks_room = gate.backend().quorum_lacks_room(group);
             without_room.extend(lacks_room.then_some(group.0));
             let is_nearly_full =

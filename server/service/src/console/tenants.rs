@@ -29,29 +29,31 @@ pub(crate) fn usage(Operations { node, shipper, .. }: &Operations) -> Usage {
     let loads: HashMap<_, _> = loads
         .map(|(group, rate, is_throttled)| (group, (rate, is_throttled)))
         .collect();
-    // `survey` lists each local group with its size in bytes.
-    let replicas = machine.survey().into_iter().map(|(group, bytes, _)| {
-        let (rate, is_throttled) = loads.get(&group).copied().unwrap_or_default();
-        // `catalog` is this node's copy of the directory, the group that lists all groups. A name that is recorded there is left out,
-        // because `Table::merge` takes it from the record.
-        let is_recorded = backend.catalog().group(group.0).is_some();
-        ReplicaUsage {
-            group: group.0,
-            name: machine
-                .name(group)
-                .filter(|_| !is_recorded)
-                .unwrap_or_default(),
-            bytes,
-            quota: backend.group_quota(group),
-            rate,
-            rate_limit: backend.group_rate(group),
-            is_throttled,
-            // The age in seconds of the oldest write that the backup uploader (`shipper`) has not uploaded yet.
-            backup_lag: shipper
-                .as_ref()
-                .and_then(|shipper| Some(shipper.lag(group)?.as_secs())),
-        }
-    });
+    let replicas = machine
+        .sizes_and_alarms()
+        .into_iter()
+        .map(|(group, bytes, _)| {
+            let (rate, is_throttled) = loads.get(&group).copied().unwrap_or_default();
+            // `catalog` is this node's copy of the directory, the group that lists all groups. A name that is recorded there is left out,
+            // because `Table::merge` takes it from the record.
+            let is_recorded = backend.catalog().group(group.0).is_some();
+            ReplicaUsage {
+                group: group.0,
+                name: machine
+                    .name(group)
+                    .filter(|_| !is_recorded)
+                    .unwrap_or_default(),
+                bytes,
+                quota: backend.group_quota(group),
+                rate,
+                rate_limit: backend.group_rate(group),
+                is_throttled,
+                // The age in seconds of the oldest write that the backup uploader (`shipper`) has not uploaded yet.
+                backup_lag: shipper
+                    .as_ref()
+                    .and_then(|shipper| Some(shipper.lag(group)?.as_secs())),
+            }
+        });
     Usage {
         replicas: replicas.collect(),
     }

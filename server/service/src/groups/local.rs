@@ -162,7 +162,7 @@ impl Backend for HostBackend {
             return Err(BackendError::DiskFull);
         }
         // The store is "stopped" if its last write failed for lack of disk space.
-        if self.host.machine().is_stopped() {
+        if self.host.machine().is_store_full() {
             return Err(BackendError::Unavailable(StoreError::Stopped.to_string()));
         }
         let proposal = self

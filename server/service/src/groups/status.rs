@@ -70,8 +70,8 @@ pub fn failed(error: &KvError) -> Status {
             return Status::unavailable(error.to_string());
         }
         KvError::Behind { .. } => return ask_other_node(error.to_string()),
-        // `passes()` is true for a transient error of the store, which is not logged either.
-        KvError::Store(store) if store.passes() => return ask_other_node(error.to_string()),
+        // A transient error of the store is not logged either.
+        KvError::Store(store) if store.is_retryable() => return ask_other_node(error.to_string()),
         // The group's local data is corrupt, and the node replaces it.
         error if error.is_damage() => {
             return ask_other_node(format!(

@@ -90,13 +90,13 @@ impl<B: Backend> Checker<B> {
         }
         // `note` records the check, and normally returns `None`. An earlier release compares the hashes of a range of revisions instead
         // of digests. For such a comparison, `note` returns the range, and `found` records this member's hash of it.
-        if let Some(revisions) = self.comparisons.note(&applied) {
+        if let Some(revisions) = self.comparisons.record_check(&applied) {
             // `ask` runs the closure with the state machine, on a thread that may block.
             let hashed = self
                 .gate
                 .ask(group, move |machine| machine.hash_of(group, revisions));
             match hashed.await {
-                Ok(Some(hash)) => self.comparisons.found(group, hash),
+                Ok(Some(hash)) => self.comparisons.set_own_hash(group, hash),
                 Ok(None) => return, // the range was compacted meanwhile
                 Err(status) => {
                     tracing::debug!(%group, %status, "nothing to compare with the other members");

@@ -182,8 +182,9 @@ fn a_user_is_not_taken_for_a_stranger_while_an_entry_is_applied() {
     };
     let token = Credentials::Token(machine.inner.read_with_index(GROUP, token).unwrap());
     let forged = Credentials::Token("YW5u.9.9.AAAA".to_owned());
-    let known =
-        || [&token, &forged, &Credentials::None].map(|from| machine.seems_known(GROUP, from));
+    let known = || {
+        [&token, &forged, &Credentials::None].map(|from| machine.seems_authenticated(GROUP, from))
+    };
     assert_eq!(known(), [true, false, false]);
     let slot = machine.inner.find_or_create_slot(GROUP);
     let _applying = slot.memory.write();

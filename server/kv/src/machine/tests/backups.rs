@@ -202,7 +202,7 @@ fn users_come_along_but_not_the_key_of_their_tokens() {
     restore_at_beginning(&bench.machine, &state);
     let caller = |group| bench.machine.caller(group, &super::auth::ann()).unwrap();
     assert_eq!(caller(OTHER), caller(GROUP));
-    assert!(!bench.machine.is_open(OTHER));
+    assert!(!bench.machine.is_auth_disabled(OTHER));
     let keys = [GROUP, OTHER].map(|group| {
         let rules = |group: &Group| group.settings.rows().get(&[2][..]).cloned();
         bench

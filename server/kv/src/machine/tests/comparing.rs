@@ -55,10 +55,10 @@ impl Member {
 
     fn decide(&mut self, voters: &BTreeSet<u64>) -> Option<Decision> {
         let applied = self.checks.try_recv().ok()?;
-        if let Some(part) = self.comparisons.note(&applied)
+        if let Some(part) = self.comparisons.record_check(&applied)
             && let Some(own) = self.machine.hash_of(GROUP, part).unwrap()
         {
-            self.comparisons.found(GROUP, own);
+            self.comparisons.set_own_hash(GROUP, own);
         }
         let alarmed = self.machine.corrupt_members(GROUP).unwrap();
         Some(self.comparisons.decide(GROUP, voters, &alarmed))

@@ -85,7 +85,7 @@ fn check_consulted(machine: &KvMachine) {
         success: read.into(),
         failure: Vec::new(),
     };
-    let answer = machine.consult(
+    let answer = machine.read_only_txn(
         GROUP,
         Index::ZERO,
         &Credentials::None,
@@ -117,9 +117,11 @@ impl Drop for Done<'_> {
 fn watch(machine: &KvMachine, is_done: &AtomicBool) {
     let mut next = 2;
     while !is_done.load(Ordering::Acquire) || next <= machine.revision(GROUP).unwrap() {
-        let told = match machine.rest_now(GROUP, next) {
+        let told = match machine.changes_for_existing_watcher_now(GROUP, next) {
             Some(told) => told,
-            None => machine.rest(GROUP, next, 200).unwrap(),
+            None => machine
+                .changes_for_existing_watcher(GROUP, next, 200)
+                .unwrap(),
         };
         match told {
             Ok(told) => {

@@ -50,7 +50,7 @@ fn beside_a_pinned_index_a_read_fails_and_an_entry_waits() {
     machine.load(OTHER).unwrap();
     let error = machine.load(GROUP).unwrap_err();
     assert!(
-        matches!(&error, KvError::Store(it) if it.passes()),
+        matches!(&error, KvError::Store(it) if it.is_retryable()),
         "{error}"
     );
     assert!(crate::error::is_transient(&error) && !error.is_damage());

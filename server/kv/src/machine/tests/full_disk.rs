@@ -64,7 +64,7 @@ fn applies_go_on_in_memory_then_wait_and_reads_go_on() {
         });
         let _stop = StopOnPanic(machine);
         // The measurement comes first, and the refused checkpoint a moment later.
-        while !machine.is_stopped() {
+        while !machine.is_store_full() {
             assert!(!applies.is_finished(), "there was room");
             thread::yield_now();
         }

@@ -130,7 +130,7 @@ fn the_key_before_a_change_is_found_while_its_history_lasts() {
     let before = |bench: &Bench| -> Vec<Option<Bytes>> {
         let before = changes
             .iter()
-            .map(|change| bench.machine.before(GROUP, change));
+            .map(|change| bench.machine.previous_state(GROUP, change));
         let value = |before: Arc<crate::Change>| before.kv.value.clone();
         before.map(|before| before.unwrap().map(value)).collect()
     };
@@ -159,17 +159,38 @@ fn a_watcher_under_way_is_told_what_was_compacted_meanwhile() {
     let gone = Err(CompactedAt(4));
     assert_eq!(machine.changes_now(GROUP, 3), Some(gone.clone()), "is new");
     assert_eq!(machine.changes(GROUP, 3, ALL).unwrap(), gone);
-    assert_eq!(machine.rest_now(GROUP, 3), Some(Ok(all.clone())));
-    assert_eq!(machine.rest(GROUP, 3, ALL).unwrap(), Ok(all.clone()));
+    assert_eq!(
+        machine.changes_for_existing_watcher_now(GROUP, 3),
+        Some(Ok(all.clone()))
+    );
+    assert_eq!(
+        machine.changes_for_existing_watcher(GROUP, 3, ALL).unwrap(),
+        Ok(all.clone())
+    );
     // The key before it is forgotten, as in etcd, though it is still in memory.
-    assert_eq!(machine.before_now(GROUP, &all.changes[0]), Some(None));
-    assert_eq!(machine.before(GROUP, &all.changes[0]).unwrap(), None);
+    assert_eq!(
+        machine.previous_state_now(GROUP, &all.changes[0]),
+        Some(None)
+    );
+    assert_eq!(
+        machine.previous_state(GROUP, &all.changes[0]).unwrap(),
+        None
+    );
     settle(&machine);
     let forget = |group: &mut Group| group.recent.trim(0);
     machine.inner.with_loaded_group(GROUP, forget).unwrap();
-    assert_eq!(machine.rest_now(GROUP, 3), Some(gone.clone()));
-    assert_eq!(machine.rest(GROUP, 3, ALL).unwrap(), gone);
-    let newest = machine.rest(GROUP, 4, ALL).unwrap().unwrap();
+    assert_eq!(
+        machine.changes_for_existing_watcher_now(GROUP, 3),
+        Some(gone.clone())
+    );
+    assert_eq!(
+        machine.changes_for_existing_watcher(GROUP, 3, ALL).unwrap(),
+        gone
+    );
+    let newest = machine
+        .changes_for_existing_watcher(GROUP, 4, ALL)
+        .unwrap()
+        .unwrap();
     assert_eq!(told(&newest), (vec![(4, "k".into())], 5));
 }
 
@@ -195,7 +216,7 @@ fn the_key_before_a_change_is_in_memory_beside_it() {
     bench.set("k", "4"); // 6
     let changes = machine.changes_now(GROUP, 4).unwrap().unwrap().changes;
     let before = changes.iter().map(|change| {
-        let before = machine.before_now(GROUP, change).unwrap();
+        let before = machine.previous_state_now(GROUP, change).unwrap();
         before.map(|before| before.kv.value.clone())
     });
     let want = [Some("2".into()), Some("3".into()), None];
@@ -222,8 +243,8 @@ fn a_key_that_comes_into_being_had_nothing_before() {
     let changes = machine.changes(GROUP, 3, ALL).unwrap().unwrap().changes;
     let value = |before: Option<Arc<crate::Change>>| before.map(|b| b.kv.value.clone());
     for (change, want) in changes.iter().zip([Some(Bytes::from("1")), None]) {
-        let before = machine.before(GROUP, change).unwrap();
-        let before_now = machine.before_now(GROUP, change).unwrap();
+        let before = machine.previous_state(GROUP, change).unwrap();
+        let before_now = machine.previous_state_now(GROUP, change).unwrap();
         assert_eq!([value(before), value(before_now)], [want.clone(), want]);
     }
 }
@@ -231,7 +252,7 @@ fn a_key_that_comes_into_being_had_nothing_before() {
 #[test]
 fn news_come_with_each_change_and_end_with_the_group() {
     let mut bench = Bench::new();
-    let mut news = bench.machine.news(GROUP);
+    let mut news = bench.machine.subscribe_to_revisions(GROUP);
     bench.set("k", "1");
     assert!(news.has_changed().unwrap());
     assert_eq!(*news.borrow_and_update(), 2);
@@ -270,7 +291,7 @@ fn news_come_before_the_group_changes_again() {
         slot: bench.machine.inner.find_or_create_slot(GROUP),
         found: Mutex::default(),
     });
-    let mut news = bench.machine.news(GROUP);
+    let mut news = bench.machine.subscribe_to_revisions(GROUP);
     let mut changed = pin!(news.changed());
     let waker = Arc::clone(&listener).into();
     assert!(

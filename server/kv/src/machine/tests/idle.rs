@@ -94,7 +94,7 @@ fn a_restart_an_election_a_watcher_a_snapshot_and_a_lease_that_is_not_due_load_n
     assert_eq!(machine.changes(GROUP, 2, 1).unwrap().unwrap().next, 3);
     restore::state_of(&machine, GROUP);
     assert!(StateMachine::flush_group(&*machine, GROUP).unwrap());
-    assert!(machine.is_open(GROUP));
+    assert!(machine.is_auth_disabled(GROUP));
     let watch = crate::auth::Need::Read {
         key: "k".into(),
         range_end: Bytes::new(),

@@ -127,16 +127,16 @@ fn what_is_asked_for_now_does_not_wait() {
     bench.set("k", "2");
     let machine = Arc::clone(&bench.machine);
     let told = machine.changes_now(GROUP, 3).unwrap().unwrap();
-    assert_eq!(machine.key_now(GROUP, b"k"), Some((2, 3)));
-    assert_eq!(machine.key_now(GROUP, b"l"), Some((0, 0)));
+    assert_eq!(machine.key_revisions_now(GROUP, b"k"), Some((2, 3)));
+    assert_eq!(machine.key_revisions_now(GROUP, b"l"), Some((0, 0)));
     let slot = machine.inner.find_or_create_slot(GROUP);
     let _memory = slot.memory.write();
     let (answered, answers) = mpsc::channel();
     std::thread::spawn(move || {
         let answer = (
-            machine.before_now(GROUP, &told.changes[0]),
+            machine.previous_state_now(GROUP, &told.changes[0]),
             machine.changes_now(GROUP, 3),
-            machine.key_now(GROUP, b"k"),
+            machine.key_revisions_now(GROUP, b"k"),
             machine
                 .find_lease_work(&[(GROUP, Duration::ZERO)].into_iter().collect())
                 .len(),
@@ -155,7 +155,7 @@ fn groups_without_values_keep_no_others_from_being_let_go() {
     for group in 100..300 {
         let group = GroupId(group);
         machine.apply(&[(group, noop.clone())]).unwrap();
-        drop(machine.news(GroupId(group.0 + 1000)));
+        drop(machine.subscribe_to_revisions(GroupId(group.0 + 1000)));
     }
     let large = PutRequest {
         value: vec![b'v'; machine.inner.budget.values].into(),

@@ -111,7 +111,7 @@ fn a_transaction_looks_at_so_many_keys_and_no_more() {
             true,
         ),
     ] {
-        let consulted = bench.machine.reach_of_consulted(GROUP, &request);
+        let consulted = bench.machine.reach_of_read_only_txn(GROUP, &request);
         assert_eq!(consulted.is_some(), may_reach_far, "{request:?}");
         let counted = work(&bench.machine, &Request::Txn(request.clone()));
         let refused = counted == Err(Refusal::TooManyOps);
@@ -171,7 +171,7 @@ fn a_transaction_looks_at_few_values() {
     assert!(
         bench
             .machine
-            .reach_of_consulted(GROUP, &consulted)
+            .reach_of_read_only_txn(GROUP, &consulted)
             .is_none()
     );
 }

@@ -11,7 +11,7 @@ use multiraft_proto::etcdserverpb::{Compare, RequestOp, ResponseOp, TxnRequest};
 use super::leases::grant;
 use super::*;
 use crate::Credentials;
-use crate::machine::Consultation;
+use crate::machine::ReadConsistency;
 
 fn ops(requests: impl IntoIterator<Item = Op>) -> Vec<RequestOp> {
     let op = |request| RequestOp {
@@ -65,9 +65,10 @@ impl Bench {
     /// What only reads is answered in the same way without an entry.
     pub fn txn(&mut self, request: TxnRequest) -> Result<TxnResponse, Refusal> {
         let is_begun = self.last() > Index::ZERO;
-        let consulted = Consultation::of(&request).filter(|_| is_begun).map(|_| {
+        let consulted = ReadConsistency::of(&request).filter(|_| is_begun).map(|_| {
             let from = Credentials::None;
-            let answer = (self.machine).consult(GROUP, self.last(), &from, &request, &mut |_| true);
+            let answer =
+                (self.machine).read_only_txn(GROUP, self.last(), &from, &request, &mut |_| true);
             answer.map(|answer| answer.expect("it is in memory"))
         });
         let applied = match self.request(Request::Txn(request)) {
@@ -349,20 +350,20 @@ fn only_what_may_be_old_is_read_without_a_quorum() {
     for (request, want) in [
         (
             txn([], [read(true)], [read(true)]),
-            Some(Consultation::Serializable),
+            Some(ReadConsistency::Serializable),
         ),
         (
             txn([], [read(true)], [read(false)]),
-            Some(Consultation::Linearizable),
+            Some(ReadConsistency::Linearizable),
         ),
         (
             txn([is_version("k", 1)], [], []),
-            Some(Consultation::Linearizable),
+            Some(ReadConsistency::Linearizable),
         ),
         (txn([], [read(true)], [set("k", "v")]), None),
         (txn([], [nested], []), None),
     ] {
-        assert_eq!(Consultation::of(&request), want, "{request:?}");
+        assert_eq!(ReadConsistency::of(&request), want, "{request:?}");
     }
 }
 
@@ -378,7 +379,7 @@ fn a_transaction_that_only_reads_shares_the_group_with_other_readers() {
     let (answered, answers) = mpsc::channel();
     std::thread::spawn(move || {
         let answer =
-            (bench.machine).consult(GROUP, last, &Credentials::None, &request, &mut |_| true);
+            (bench.machine).read_only_txn(GROUP, last, &Credentials::None, &request, &mut |_| true);
         answered.send(answer.unwrap().unwrap()).ok();
     });
     let answer = answers.recv_timeout(Duration::from_secs(30)).unwrap();

@@ -122,7 +122,7 @@ impl<B: Backend> AuthService<B> {
         let request = request.into_inner();
         let read_index = call_gate.barrier(group, LINEARIZABLE).await?;
         let result = self.gate.ask(group, move |machine| {
-            machine.ask_auth(group, read_index, &credentials, |rules, caller| {
+            machine.query_auth(group, read_index, &credentials, |rules, caller| {
                 query(rules, caller, request)
             })
         });
@@ -178,7 +178,7 @@ impl<B: Backend> Auth for AuthService<B> {
             // This node does not accept passwords. The error depends on whether the group has authentication enabled.
             // A client that gets `NotEnabled` continues without a token.
             let query = self.gate.ask(group, move |machine| {
-                machine.ask_auth(group, read_index, &Credentials::None, |rules, _| {
+                machine.query_auth(group, read_index, &Credentials::None, |rules, _| {
                     Ok(rules.is_enabled())
                 })
             });

@@ -134,7 +134,7 @@ async fn observe<B: Backend>(
 ) -> Result<(), Status> {
     let group = binding.group;
     // This channel signals each new revision of the group.
-    let mut revisions = gate.backend().machine().news(group);
+    let mut revisions = gate.backend().machine().subscribe_to_revisions(group);
     // The modification revision of the last leader key that was sent. No key has revision 0, so the first leader is always sent.
     let mut last_sent_revision = 0;
     loop {

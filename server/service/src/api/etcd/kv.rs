@@ -14,7 +14,7 @@
 use multiraft_engine::host::Stage;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::check::{check_delete, check_put, check_range, check_txn_within};
-use multiraft_kv::machine::Consultation;
+use multiraft_kv::machine::ReadConsistency;
 use multiraft_kv::{Credentials, Refusal, command, is_in_key_order};
 use multiraft_proto::etcdserverpb::kv_server::Kv;
 use multiraft_proto::etcdserverpb::{
@@ -275,10 +275,9 @@ impl<B: Backend> KvService<B> {
         let read_index = self
             .wait_to_read(&mut permit, group, is_serializable)
             .await?;
-        // The state machine calls a read-only transaction a *consultation*. `reach_of_consulted` returns its key ranges, or `None` if
-        // the transaction is cheap.
+        // A cheap transaction has no key ranges to charge for.
         let machine = self.gate.backend().machine();
-        if let Some(key_ranges) = machine.reach_of_consulted(group, request) {
+        if let Some(key_ranges) = machine.reach_of_read_only_txn(group, request) {
             // This call refuses a transaction that would visit too many keys.
             self.gate.work(group, &key_ranges).await?;
         }
@@ -288,7 +287,7 @@ impl<B: Backend> KvService<B> {
             group,
             credentials,
             move |machine, credentials, should_continue| {
-                machine.consult(group, read_index, credentials, &request, should_continue)
+                machine.read_only_txn(group, read_index, credentials, &request, should_continue)
             },
         );
         let (response, reservation) = result.await?;
@@ -366,11 +365,11 @@ impl<B: Backend> Kv for KvService<B> {
         check_txn_within(&request, service.gate.config().max_txn_ops).map_err(refused)?;
         let read =
             |is_serializable| service.read_only_txn(group, &credentials, &request, is_serializable);
-        // `Consultation::of` returns the consistency that a read-only transaction needs, and `None` for one that writes.
+        // `ReadConsistency::of` returns the consistency that a read-only transaction needs, and `None` for one that writes.
         // A transaction that writes, or for which `read_only_txn` returns `None`, goes through the log below.
-        if let Some(consistency) = Consultation::of(&request)
+        if let Some(consistency) = ReadConsistency::of(&request)
             && let Some(response) =
-                with_linearizable_retry(consistency == Consultation::Serializable, read).await?
+                with_linearizable_retry(consistency == ReadConsistency::Serializable, read).await?
         {
             return Ok(response);
         }

@@ -214,8 +214,8 @@ impl<B: Backend> WaitQueue<B> {
             return self.wait_while(revisions, is_queue_empty).await;
         };
         let is_holder_unchanged = |machine: &KvMachine| {
-            // `key_now` returns the key's create and modification revisions, or `None` if it would block.
-            let (_, modified) = machine.key_now(self.group, &key)?;
+            // `key_revisions_now` returns the key's create and modification revisions, or `None` if it would block.
+            let (_, modified) = machine.key_revisions_now(self.group, &key)?;
             Some(modified == holder_revision)
         };
         self.wait_while(revisions, is_holder_unchanged).await
@@ -424,14 +424,18 @@ impl<B: Backend> Waiter<B> {
     pub async fn wait(mut self) -> Result<(QueueEntry, Option<ResponseHeader>), Status> {
         let (queue, entry) = (&self.queue, &self.entry);
         // Subscribe to the group's new revisions.
-        let mut revisions = queue.gate.backend().machine().news(queue.group);
+        let mut revisions = queue
+            .gate
+            .backend()
+            .machine()
+            .subscribe_to_revisions(queue.group);
         loop {
             revisions.mark_unchanged();
             let Some(ahead) = queue.predecessor(entry).await? else {
                 break;
             };
             let predecessor_exists = |machine: &KvMachine| {
-                let (create_revision, _) = machine.key_now(queue.group, &ahead.key)?;
+                let (create_revision, _) = machine.key_revisions_now(queue.group, &ahead.key)?;
                 Some(create_revision == ahead.revision)
             };
             queue.wait_while(&mut revisions, predecessor_exists).await?;

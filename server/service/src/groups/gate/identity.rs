@@ -84,7 +84,7 @@ impl<B: Backend> Gate<B> {
 
     /// Returns the group of an HTTP request for a health or metrics page. A client with any role on the node may ask about any group.
     /// Any other client is limited to the groups whose keys it may access.
-    pub(crate) fn group_of_page(
+    pub fn group_of_page(
         &self,
         metadata: &MetadataMap,
         extensions: &Extensions,
@@ -288,7 +288,7 @@ impl<B: Backend> Gate<B> {
             let is_root = self
                 .common_name(extensions)?
                 .is_some_and(|name| name == "root");
-            let is_auth_disabled = self.backend.machine().is_open(group);
+            let is_auth_disabled = self.backend.machine().is_auth_disabled(group);
             return Ok((is_root || is_auth_disabled).then_some(Role::Operate));
         }
         let Some(access) = self.backend.access() else {

@@ -91,8 +91,7 @@ impl<B: Backend> Gate<B> {
         from: &Credentials,
         need: Need,
     ) -> Result<(), Status> {
-        // `is_open` means that the group's authentication is known to be disabled.
-        if self.backend.machine().is_open(group) {
+        if self.backend.machine().is_auth_disabled(group) {
             return Ok(());
         }
         self.ask_about(group, from, move |machine, from| {

@@ -70,7 +70,7 @@ impl<B: Backend> Gate<B> {
     /// Whether the group has a rate limit, and the sender is not one of its users. Such a sender must not use up the rate of the
     /// group's users.
     fn is_unknown_sender(&self, tenant: &Tenant, group: GroupId, from: &Credentials) -> bool {
-        tenant.bucket.is_limited() && !self.backend.machine().seems_known(group, from)
+        tenant.bucket.is_limited() && !self.backend.machine().seems_authenticated(group, from)
     }
 
     /// Returns the memory budget for responses ("answers") that clients have not read yet.

@@ -65,7 +65,7 @@ impl<B: Backend> Gate<B> {
         let group = EtcdMember::GROUP;
         // `ask` runs the closure on a blocking thread. `rules` is the group's auth state, which includes the signing key.
         let blank_key_query = self.ask(group, move |machine| {
-            machine.ask_auth(group, read_index, &Credentials::None, |rules, _| {
+            machine.query_auth(group, read_index, &Credentials::None, |rules, _| {
                 Ok(rules.has_blank_key())
             })
         });

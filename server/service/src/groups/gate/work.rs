@@ -112,8 +112,10 @@ impl<B: Backend> Gate<B> {
             if unpaid >= Cost::HEAVY && unpaid > paid {
                 permit.pay(unpaid).await?;
                 paid = cost;
-            } else if expensive_permit.is_none() && (cost >= Cost::HEAVY || reach.multiplies()) {
-                // The request is expensive. `multiplies` means that it can store more bytes than it carries.
+            } else if expensive_permit.is_none()
+                && (cost >= Cost::HEAVY || reach.amplifies_writes())
+            {
+                // The request is expensive.
                 expensive_permit =
                     Some(Arc::new(self.admission.expensive_writes.take(group).await));
             } else {

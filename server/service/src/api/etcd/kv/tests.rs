@@ -511,7 +511,7 @@ async fn a_list_is_charged_to_no_other_lane() {
     let backend = GroupOfOne::new();
     *backend.rate.lock().unwrap() = 1;
     // In a group that the state machine has never seen, each sender is charged as a stranger.
-    let _news = backend.machine.news(GROUPS[0]);
+    let _news = backend.machine.subscribe_to_revisions(GROUPS[0]);
     let (gate, from) = (Gate::new(backend), Credentials::CommonName("root".into()));
     let tenant = gate.tenant(GROUPS[0]);
     let permit = gate.ticket(GROUPS[0], &from, Kind::Scan, 0).await.unwrap();

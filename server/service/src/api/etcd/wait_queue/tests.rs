@@ -159,7 +159,7 @@ async fn an_observer_waits_for_a_leader_also_after_many_have_resigned() {
             .await
             .unwrap();
     }
-    let mut changes = gate.backend().machine().news(GROUPS[0]);
+    let mut changes = gate.backend().machine().subscribe_to_revisions(GROUPS[0]);
     let mut next = std::pin::pin!(queue.wait_for_change(&mut changes, None));
     tokio::select! {
         biased;

@@ -91,7 +91,7 @@ impl Dispatchers {
         }
         let shared = Arc::<Shared>::default();
         // This channel announces each new revision of the group.
-        let revisions = gate.backend().machine().news(group);
+        let revisions = gate.backend().machine().subscribe_to_revisions(group);
         let task = tokio::spawn(Arc::clone(&shared).run(gate.clone(), group, revisions));
         let new = Arc::new(Dispatcher {
             backlogs: Arc::clone(&self.backlogs),
@@ -316,11 +316,11 @@ impl<B: Backend> Reader<'_, B> {
         let (gate, group) = (self.gate, self.group);
         let machine = gate.backend().machine();
         // Both calls read only memory, and return `None` if the store is needed. `changes_now` refuses a compacted revision.
-        // `rest_now` continues an earlier read, and accepts a compacted revision whose changes are still in memory.
+        // An existing watcher continues an earlier read, and may get a compacted revision whose changes are still in memory.
         let in_memory = if needs_compaction_check {
             machine.changes_now(group, from)
         } else {
-            machine.rest_now(group, from)
+            machine.changes_for_existing_watcher_now(group, from)
         };
         let keys = if let Some(recent) = in_memory {
             let recent = recent.ok()?;

@@ -71,7 +71,7 @@ impl HostDriver {
     pub async fn measure(&self) {
         let machine = Arc::clone(self.host.machine());
         self.free_space_probe
-            .ask(move || machine.look_for_room())
+            .ask(move || machine.refresh_disk_state())
             .await;
     }
 

@@ -79,7 +79,7 @@ impl<B: Backend> Session<B> {
     /// Whether this replica has authentication disabled. A failed query ends the stream.
     async fn is_auth_disabled(&self) -> Result<bool, Ended> {
         let group = self.group;
-        let is_known_disabled = self.gate.backend().machine().is_open(group);
+        let is_known_disabled = self.gate.backend().machine().is_auth_disabled(group);
         if is_known_disabled {
             return Ok(true);
         }
@@ -88,7 +88,7 @@ impl<B: Backend> Session<B> {
         let query = self.gate.ask_on(Lane::Watches, group, move |machine| {
             // Log index 0 accepts the replica's current state, however few entries it has applied.
             let min_applied = Index(0);
-            machine.ask_auth(group, min_applied, &Credentials::None, |auth, _| {
+            machine.query_auth(group, min_applied, &Credentials::None, |auth, _| {
                 Ok(!auth.is_enabled())
             })
         });

@@ -251,21 +251,24 @@ impl<B: Backend> Session<B> {
             reservation: self.gate.answers().begin(group),
             rest,
         };
-        // `before_now` returns a key's previous version without blocking, and only if that version is in memory.
+        // `previous_state_now` returns a key's previous version without blocking, and only if that version is in memory.
         let from_memory = batch.fill(|change| {
             if filter.prev_kv {
-                machine.before_now(group, change).ok_or(())
+                machine.previous_state_now(group, change).ok_or(())
             } else {
                 Ok(None)
             }
         });
         let (fits_budget, batch) = match from_memory {
             Ok(fits_budget) => (fits_budget, batch),
-            // A previous version is not in memory. `ask_on` completes the batch on a thread where `before` may read the store.
+            // A previous version is not in memory. `ask_on` completes the batch on a thread that may read the store.
             Err(()) => {
                 self.gate
                     .ask_on(Lane::Watches, group, move |machine| {
-                        Ok((batch.fill(|change| machine.before(group, change))?, batch))
+                        Ok((
+                            batch.fill(|change| machine.previous_state(group, change))?,
+                            batch,
+                        ))
                     })
                     .await?
             }

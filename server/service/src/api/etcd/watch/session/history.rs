@@ -126,11 +126,11 @@ impl<B: Backend> Session<B> {
         needs_compaction_check: bool,
     ) -> Result<HistoryRead, Status> {
         let machine = self.gate.backend().machine();
-        // `changes_now` reads with the compaction check, and `rest_now` without it. Both read only memory.
+        // Only `changes_now` makes the compaction check. Both calls read only memory.
         let from_memory = if needs_compaction_check {
             machine.changes_now(self.group, from)
         } else {
-            machine.rest_now(self.group, from)
+            machine.changes_for_existing_watcher_now(self.group, from)
         };
         if let Some(read) = from_memory {
             return Ok(HistoryRead::Done(read));
