@@ -29,7 +29,7 @@ const BUCKET_SECONDS: [f64; 14] = [
     1.0,
     2.5,
     10.0,
-    f64::MAX,
+    f64::INFINITY,
 ];
 /// The number of gRPC's status codes.
 const CODES: usize = 17;
@@ -193,5 +193,33 @@ fn code_name(code: Code) -> String {
         Code::Ok => "OK".to_owned(),
         Code::Cancelled => "Canceled".to_owned(),
         code => format!("{code:?}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prometheus_client::encoding::text::encode;
+    use prometheus_client::registry::Registry;
+
+    use super::*;
+
+    /// Prometheus computes no quantile of a histogram without this bucket.
+    #[test]
+    fn the_last_bucket_of_the_latencies_is_infinite() {
+        let method = Arc::new(MethodLabels {
+            service: "KV".to_owned(),
+            method: "Put".to_owned(),
+            kind: "unary",
+        });
+        let counts = CallCounts::default();
+        counts.on_end(&method, Code::Ok, Some(Duration::from_secs(60)));
+        let (mut registry, mut text) = (Registry::default(), String::new());
+        registry.register_collector(Box::new(counts));
+        encode(&mut text, &registry).expect("a string takes all");
+        let last_bucket = text.lines().rfind(|line| line.contains("_bucket{"));
+        assert!(
+            last_bucket.is_some_and(|line| line.contains(r#"le="+Inf""#) && line.ends_with(" 1")),
+            "{text}"
+        );
     }
 }
