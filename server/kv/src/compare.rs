@@ -22,10 +22,6 @@
 //! A comparison is repeated while members differ or have the alarm. A member disarms its alarm once its hash matches the majority.
 //! Every member tracks the comparison from the log, so a new leader continues where the old one stopped.
 //!
-//! Earlier releases begin another kind of comparison, in which this release still takes part. It hashes one *part* of the history
-//! (a range of revisions) at a time, and its first check already reports the leader's hash. `Due`, `Comparisons::due` and the
-//! ranges of revisions in this module serve that kind.
-//!
 //! This module does no I/O: hashes come from [`KvMachine`], and the node's corruption detection task carries out the decisions.
 //!
 //! `docs/internals/state.md#digests` describes how the alarm restricts a leader and its snapshots.
@@ -38,16 +34,20 @@ use std::time::{Duration, Instant};
 use multiraft_engine::types::GroupId;
 use multiraft_proto::kv_command::HistoryCheck;
 
-use super::machine::{AppliedCheck, HashedPart, Part};
+use super::machine::AppliedCheck;
 
-/// The value of a check's field `compacted` that marks a comparison of digests. In a comparison of a part, that field is the revision
-/// of the group's last compaction. No group is compacted at -1, so a release without digests finds nothing to compare, and stays silent.
-const DIGEST_MARKER: i64 = -1;
+/// The `kind` of each check in a comparison of digests.
+const DIGESTS: i64 = -1;
+
+/// Whether a check belongs to a comparison of digests. Stored logs can hold checks of other kinds, which have no effect.
+pub(crate) fn compares_digests(check: &HistoryCheck) -> bool {
+    check.kind == DIGESTS
+}
 
 /// Whether a check begins a comparison of digests. The field `begun_by` is a log index and not a member: it is 0 in the first check of
 /// a comparison, and the index of that first check in all later ones.
-pub(crate) fn begins_with_digests(check: &HistoryCheck) -> bool {
-    check.begun_by == 0 && check.compacted == DIGEST_MARKER
+pub(crate) fn begins_comparison(check: &HistoryCheck) -> bool {
+    compares_digests(check) && check.begun_by == 0
 }
 
 /// One member's view of the comparisons in all its groups.
@@ -74,20 +74,14 @@ pub struct Attendance {
 struct Comparison {
     /// The log index of the check that began the comparison. It identifies the comparison.
     start_index: u64,
-    /// The range of revisions that is compared. For a comparison of digests, it holds only `DIGEST_MARKER`.
-    part: Part,
     /// The numbers of voters and of connected members when the comparison began.
     attendance: Attendance,
-    /// Whether the compared part ends at the newest revision.
-    is_end: bool,
     /// The hash that each member has reported.
     reported: BTreeMap<u64, u32>,
-    /// This member's hash, once it is computed.
+    /// This member's hash; `None` if the member has missed the check that began the comparison.
     own_hash: Option<u32>,
-    /// The member that began a comparison of digests. It reports its hash first.
+    /// The member that began the comparison. It reports its hash first.
     initiator: Option<u64>,
-    /// When the comparison's latest entry was applied.
-    updated_at: Instant,
     /// When members were first found to differ. The wait for disconnected members begins at this time.
     differs_since: Option<Instant>,
 }
@@ -107,40 +101,17 @@ pub enum Decision {
     End,
 }
 
-/// The part of a group's history that the leader compares next.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Due {
-    /// The part that starts at this revision is compared again, because members differ or have the alarm.
-    Again(i64),
-    /// The part that starts at this revision is next.
-    Next(i64),
-    /// The whole history has been compared. The fields are the last compared revision and the time since that comparison.
-    Done(i64, Duration),
-}
-
 impl Comparison {
-    fn new(
-        start_index: u64,
-        check: &HistoryCheck,
-        updated_at: Instant,
-        differs_since: Option<Instant>,
-    ) -> Self {
+    fn new(start_index: u64, check: &HistoryCheck, differs_since: Option<Instant>) -> Self {
         Self {
             start_index,
-            part: Part {
-                first: check.first,
-                last: check.last,
-                compacted: check.compacted,
-            },
             attendance: Attendance {
                 voters: check.voters,
                 connected: check.connected,
             },
-            is_end: check.is_end,
             reported: BTreeMap::new(),
             own_hash: None,
             initiator: None,
-            updated_at,
             differs_since,
         }
     }
@@ -152,11 +123,8 @@ impl Comparison {
             member,
             voters: self.attendance.voters,
             connected: self.attendance.connected,
-            first: self.part.first,
-            last: self.part.last,
-            compacted: self.part.compacted,
+            kind: DIGESTS,
             hash,
-            is_end: self.is_end,
         }
     }
 
@@ -200,49 +168,38 @@ impl Comparisons {
         }
     }
 
-    /// Records an applied check. Returns the part of the history that this member must hash, unless its hash is already known.
-    pub fn record_check(&mut self, applied: &AppliedCheck) -> Option<Part> {
+    /// Records an applied check.
+    pub fn record_check(&mut self, applied: &AppliedCheck) {
         let (group, check) = (applied.group, &applied.check);
         let start_index = match check.begun_by {
             0 => applied.index.0,
             index => index,
         };
-        let now = Instant::now();
         let previous = self.groups.get(&group);
         if check.begun_by != 0
             && previous.is_some_and(|previous| start_index < previous.start_index)
         {
-            return None; // the check belongs to an older comparison
+            return; // the check belongs to an older comparison
         }
+        // A repeated comparison keeps `differs_since`, so that the wait for absent members does not restart.
+        let repeated = previous.filter(|previous| previous.differs());
+        let differs_since = repeated.and_then(|previous| previous.differs_since);
+        let new = || Comparison::new(start_index, check, differs_since);
+        let latest = self.groups.entry(group).or_insert_with(new);
         // A check with another start index starts a new comparison. The new index may even be lower, if the group was deleted and
         // created again under the same id.
-        if previous.is_none_or(|previous| start_index != previous.start_index) {
-            // A repeated comparison of the same part keeps `differs_since`, so that the wait for absent members does not restart.
-            let repeated = previous
-                .filter(|previous| previous.differs() && previous.part.first == check.first);
-            let differs_since = repeated.and_then(|previous| previous.differs_since);
-            let new = Comparison::new(start_index, check, now, differs_since);
-            self.groups.insert(group, new);
+        if latest.start_index != start_index {
+            *latest = new();
         }
-        let latest = self.groups.get_mut(&group)?;
-        if begins_with_digests(check) {
+        if begins_comparison(check) {
             // This check is not a report. `check.hash` is this member's own digest, which the state machine inserted when it applied the
             // entry. `check.member` is the member that began the comparison.
             (latest.own_hash, latest.initiator) = (Some(check.hash), Some(check.member));
         } else {
             latest.reported.insert(check.member, check.hash);
         }
-        latest.updated_at = now;
         if latest.differs() {
-            latest.differs_since.get_or_insert(now);
-        }
-        latest.own_hash.is_none().then_some(latest.part)
-    }
-
-    /// Records this member's hash for the group's latest comparison.
-    pub fn set_own_hash(&mut self, group: GroupId, own_hash: u32) {
-        if let Some(comparison) = self.groups.get_mut(&group) {
-            comparison.own_hash = Some(own_hash);
+            latest.differs_since.get_or_insert_with(Instant::now);
         }
     }
 
@@ -287,52 +244,21 @@ impl Comparisons {
         }
     }
 
-    /// Returns the check with which the leader begins a comparison of this part.
-    pub fn begin(&self, hashed: &HashedPart, attendance: Attendance) -> HistoryCheck {
+    /// Returns the check with which this member begins a comparison.
+    pub fn begin(&self, attendance: Attendance) -> HistoryCheck {
         HistoryCheck {
             begun_by: 0,
             member: self.member,
             voters: attendance.voters,
             connected: attendance.connected,
-            first: hashed.part.first,
-            last: hashed.part.last,
-            compacted: hashed.part.compacted,
-            hash: hashed.hash,
-            is_end: hashed.is_end,
-        }
-    }
-
-    /// Returns the check with which this member begins a comparison of digests.
-    pub fn begin_digests(&self, attendance: Attendance) -> HistoryCheck {
-        let placeholder = HashedPart {
-            part: Part {
-                first: 0,
-                last: 0,
-                compacted: DIGEST_MARKER,
-            },
+            kind: DIGESTS,
             hash: 0,
-            is_end: true,
-        };
-        self.begin(&placeholder, attendance)
+        }
     }
 
     /// Returns the groups whose members differed in their latest comparison.
     pub fn differing(&self) -> impl Iterator<Item = GroupId> {
         let differing = self.groups.iter().filter(|(_, latest)| latest.differs());
         differing.map(|(group, _)| *group)
-    }
-
-    /// Returns the part to compare next in a group. `has_alarm` says whether any member has the CORRUPT alarm.
-    pub fn due(&self, group: GroupId, has_alarm: bool) -> Due {
-        let Some(latest) = self.groups.get(&group) else {
-            return Due::Next(0);
-        };
-        if has_alarm || latest.differs() {
-            Due::Again(latest.part.first)
-        } else if latest.is_end {
-            Due::Done(latest.part.last, latest.updated_at.elapsed())
-        } else {
-            Due::Next(latest.part.last + 1)
-        }
     }
 }

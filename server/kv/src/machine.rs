@@ -27,7 +27,7 @@ pub use cost::Reach;
 pub use figures::{Activity, Figures};
 #[doc(hidden)]
 pub use footprint::Footprint;
-pub use hash::{Hash, HashedPart, Part};
+pub use hash::Hash;
 pub use history::{Changes, CompactedAt};
 #[doc(hidden)]
 pub use index_eviction::IndexPin;

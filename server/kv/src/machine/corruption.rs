@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
 use super::{Inner, KvMachine};
-use crate::compare::begins_with_digests;
+use crate::compare::{begins_comparison, compares_digests};
 use crate::error::{KvError, Refusal};
 use crate::group::Group;
 use crate::rows::Setting;
@@ -46,7 +46,7 @@ pub struct AppliedCheck {
     pub group: GroupId,
     /// The entry's index.
     pub index: Index,
-    /// The entry's content. If the entry begins a comparison of fingerprints, `hash` is replaced by this member's fingerprint.
+    /// The entry's content. If the entry begins a comparison, `hash` is replaced by this member's fingerprint.
     pub check: HistoryCheck,
 }
 
@@ -60,23 +60,6 @@ impl KvMachine {
     #[doc(hidden)]
     pub fn take_missed_checks(&self) -> BTreeSet<GroupId> {
         std::mem::take(&mut *self.inner.missed_checks.lock())
-    }
-
-    /// Returns `(id, newest revision, whether any member has the CORRUPT alarm)` for each of `groups` that is in use.
-    ///
-    /// A group is in use if its index of keys is in memory. Each write loads that index, so the other groups have not changed recently.
-    pub fn comparable(&self, groups: &[GroupId]) -> Vec<(GroupId, i64, bool)> {
-        let loaded = groups.iter().filter(|group| self.inner.is_loaded(**group));
-        let describe = |group: &Group| {
-            (
-                group.id,
-                group.state.revision,
-                !group.corrupt_members.is_empty(),
-            )
-        };
-        loaded
-            .filter_map(|group| self.inner.read_without_index(*group, describe).ok())
-            .collect()
     }
 
     /// Returns the groups that need a comparison. Never waits. A group needs one in any of these cases:
@@ -131,8 +114,11 @@ impl Inner {
         Ok(())
     }
 
-    /// Publishes an applied check, or records it as missed if there is no subscriber.
+    /// Publishes an applied check of digests, or records it as missed if there is no subscriber.
     pub(super) fn publish_check(&self, group: GroupId, index: Index, check: HistoryCheck) {
+        if !compares_digests(&check) {
+            return;
+        }
         let applied = AppliedCheck {
             group,
             index,
@@ -149,11 +135,8 @@ impl Inner {
 impl Writer<'_> {
     /// Inserts this member's fingerprint into a check that begins a comparison. All members compute their fingerprints at this entry,
     /// so equal states give equal results.
-    ///
-    /// Earlier releases begin another kind of comparison, which hashes a range of revisions. `begins_with_digests` is false for their
-    /// checks, which are returned unchanged.
     pub(super) fn with_fingerprint(&mut self, mut check: HistoryCheck) -> HistoryCheck {
-        if begins_with_digests(&check) {
+        if begins_comparison(&check) {
             check.hash = self.group.fingerprint();
             self.group.mark_compared();
         }

@@ -1,5 +1,4 @@
-//! Hashes a group's history (its puts and deletions, called *changes*), or a part of it. The members of a group compare these
-//! hashes to detect corruption.
+//! Hashes a group's history (its puts and deletions, called *changes*), for etcd's calls `Hash` and `HashKV`.
 //!
 //! The history is read from the store in revision order, while the group keeps applying entries. The store may still have changes
 //! that a compaction has made obsolete, because each member deletes them at its own pace. The hash skips those changes. It finds
@@ -35,26 +34,13 @@ pub struct Hash {
     pub header: ResponseHeader,
 }
 
-/// A part of a group's history.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Part {
-    /// The first revision.
-    pub first: i64,
+/// The bounds of the history that is hashed.
+#[derive(Debug, Clone, Copy)]
+struct Bounds {
     /// The last revision.
-    pub last: i64,
+    last: i64,
     /// The revision at which the group is compacted. An older change is hashed only if it holds its key's value at that revision.
-    pub compacted: i64,
-}
-
-/// The result of [`KvMachine::next_part`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct HashedPart {
-    /// The revisions that were hashed.
-    pub part: Part,
-    /// The hash of the part.
-    pub hash: u32,
-    /// Whether the part ends at the newest revision.
-    pub is_end: bool,
+    compacted: i64,
 }
 
 /// A point-in-time view of a group's changes.
@@ -85,13 +71,12 @@ impl KvMachine {
                 _ if revision < state.compacted => return Err(Refusal::Compacted.into()),
                 _ => revision,
             };
-            let whole_history = Part {
-                first: 0,
+            let bounds = Bounds {
                 last,
                 compacted: state.compacted,
             };
             // If the group was compacted or replaced meanwhile, the loop starts again.
-            if let Some(hash) = self.hash_of(id, whole_history)? {
+            if let Some(hash) = self.hash_within(id, bounds)? {
                 return Ok(Hash {
                     hash,
                     revision: last,
@@ -102,96 +87,41 @@ impl KvMachine {
         }
     }
 
-    /// Hashes a part of a group's history; the result is the same on all members. Returns `None` if the group has not reached the
-    /// part's end, or is compacted at another revision.
-    pub fn hash_of(&self, id: GroupId, part: Part) -> Result<Option<u32>, KvError> {
-        let hashed = self.hash_up_to(id, part, usize::MAX)?;
-        Ok(hashed.map(|(hash, _)| hash))
-    }
-
-    /// Hashes about `max_bytes` of a group's history, from the revision `first` on. Returns `None` if the group was compacted
-    /// meanwhile.
-    pub fn next_part(
-        &self,
-        id: GroupId,
-        first: i64,
-        max_bytes: usize,
-    ) -> Result<Option<HashedPart>, KvError> {
-        let state = self.inner.read_with_index(id, |group| group.state)?;
-        let remainder = Part {
-            first,
-            last: state.revision,
-            compacted: state.compacted,
-        };
-        let hashed = self.hash_up_to(id, remainder, max_bytes)?;
-        Ok(hashed.map(|(hash, last)| HashedPart {
-            part: Part { last, ..remainder },
-            hash,
-            is_end: last == remainder.last,
-        }))
-    }
-
-    /// Hashes a part, but stops at the first revision boundary after about `max_bytes`. Returns the hash and the last revision that
-    /// it covers, or `None` in the same cases as `hash_of`.
-    fn hash_up_to(
-        &self,
-        id: GroupId,
-        part: Part,
-        max_bytes: usize,
-    ) -> Result<Option<(u32, i64)>, KvError> {
-        let Some(history) = self.view_history(id, part)? else {
+    /// Hashes a group's history. Returns `None` if the group has not reached the last revision, or is compacted at another one.
+    fn hash_within(&self, id: GroupId, bounds: Bounds) -> Result<Option<u32>, KvError> {
+        let Some(history) = self.view_history(id, bounds)? else {
             return Ok(None);
         };
-        let first = Revision {
-            main: part.first,
-            sub: 0,
-        };
-        let stored = history.view.changes(first, history.first_unstored);
+        let stored = history
+            .view
+            .changes(Revision::default(), history.first_unstored);
         let changes = stored.chain(history.unstored.into_iter().map(Ok));
-        let is_within = |change: &Arc<Change>| change.revision.main <= part.last;
+        let is_within = |change: &Arc<Change>| change.revision.main <= bounds.last;
         // A read error is passed on, so that `next_batch` returns it.
-        let mut changes = changes
-            .take_while(|read| read.as_ref().map_or(true, is_within))
-            .peekable();
-        let (mut hasher, mut bytes) = (crc32fast::Hasher::new(), 0_usize);
+        let mut changes = changes.take_while(|read| read.as_ref().map_or(true, is_within));
+        let mut hasher = crc32fast::Hasher::new();
         loop {
             let batch = next_batch(&mut changes)?;
-            let Some(newest) = batch.last() else {
-                return Ok(Some((hasher.finalize(), part.last)));
-            };
-            let last = newest.revision.main;
-            bytes = batch
-                .iter()
-                .fold(bytes, |sum, change| sum.saturating_add(change.bytes()));
-            if !self.hash_visible_changes(id, part, history.instance_id, &batch, &mut hasher)? {
-                return Ok(None);
+            if batch.is_empty() {
+                return Ok(Some(hasher.finalize()));
             }
-            let continues_revision = |next: &Result<Arc<Change>, _>| {
-                next.as_ref().is_ok_and(|next| next.revision.main == last)
-            };
-            if bytes >= max_bytes && !changes.peek().is_some_and(continues_revision) {
-                return Ok(Some((hasher.finalize(), last)));
+            if !self.hash_visible_changes(id, bounds, history.instance_id, &batch, &mut hasher)? {
+                return Ok(None);
             }
         }
     }
 
-    /// Takes a view for hashing a part. Returns `None` if the group has not reached the part's end, or is compacted at another
-    /// revision.
-    fn view_history(&self, id: GroupId, part: Part) -> Result<Option<HistoryView>, KvError> {
+    /// Takes a view of the history. Returns `None` in the same cases as [`Self::hash_within`].
+    fn view_history(&self, id: GroupId, bounds: Bounds) -> Result<Option<HistoryView>, KvError> {
         self.inner.read_with_index(id, |group| {
             let state = group.state;
-            let has_part = state.compacted == part.compacted && state.revision >= part.last;
-            if !has_part {
+            let has_history = state.compacted == bounds.compacted && state.revision >= bounds.last;
+            if !has_history {
                 return Ok(None);
             }
             Ok(Some(HistoryView {
                 view: self.inner.store.view(id)?,
-                unstored: group
-                    .recent
-                    .unstored()
-                    .filter(|change| change.revision.main >= part.first)
-                    .cloned()
-                    .collect(),
+                unstored: group.recent.unstored().cloned().collect(),
                 first_unstored: group.first_unstored(),
                 instance_id: group.instance_id,
             }))
@@ -202,18 +132,20 @@ impl KvMachine {
     fn hash_visible_changes(
         &self,
         id: GroupId,
-        part: Part,
+        bounds: Bounds,
         instance_id: u64,
         changes: &[Arc<Change>],
         hasher: &mut crc32fast::Hasher,
     ) -> Result<bool, KvError> {
         let visible = self.inner.read_with_index(id, |group| {
             let is_unchanged =
-                group.instance_id == instance_id && group.state.compacted == part.compacted;
+                group.instance_id == instance_id && group.state.compacted == bounds.compacted;
             is_unchanged.then(|| {
                 let is_visible_change = |change: &&Arc<Change>| {
                     let key = group.keys.get(&change.kv.key);
-                    key.is_some_and(|key| key.survives_compaction(change.revision, part.compacted))
+                    key.is_some_and(|key| {
+                        key.survives_compaction(change.revision, bounds.compacted)
+                    })
                 };
                 changes.iter().filter(is_visible_change).collect::<Vec<_>>()
             })

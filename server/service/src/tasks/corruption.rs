@@ -88,22 +88,7 @@ impl<B: Backend> Checker<B> {
         if applied.check.begun_by == 0 {
             self.missed.remove(&group);
         }
-        // `note` records the check, and normally returns `None`. An earlier release compares the hashes of a range of revisions instead
-        // of digests. For such a comparison, `note` returns the range, and `found` records this member's hash of it.
-        if let Some(revisions) = self.comparisons.record_check(&applied) {
-            // `ask` runs the closure with the state machine, on a thread that may block.
-            let hashed = self
-                .gate
-                .ask(group, move |machine| machine.hash_of(group, revisions));
-            match hashed.await {
-                Ok(Some(hash)) => self.comparisons.set_own_hash(group, hash),
-                Ok(None) => return, // the range was compacted meanwhile
-                Err(status) => {
-                    tracing::debug!(%group, %status, "nothing to compare with the other members");
-                    return;
-                }
-            }
-        }
+        self.comparisons.record_check(&applied);
         let Some(alarmed) = self.alarmed_members(group).await else {
             return;
         };
@@ -189,7 +174,7 @@ impl<B: Backend> Checker<B> {
         let attendance = backend.attendance(group);
         let attendance = attendance.filter(|counts| counts.connected > 1 || !alarmed.is_empty());
         if let Some(attendance) = attendance {
-            let check = self.comparisons.begin_digests(attendance);
+            let check = self.comparisons.begin(attendance);
             self.propose(group, Request::Check(check));
         }
     }

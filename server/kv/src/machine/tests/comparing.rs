@@ -12,13 +12,10 @@ use tokio::sync::broadcast::Receiver;
 
 use super::restore::{restore, state_of};
 use super::*;
-use crate::compare::{Attendance, Comparisons, Decision, Due};
+use crate::compare::{Attendance, Comparisons, Decision};
 use crate::rows::{decode_change, encode_change, revision_key};
 use crate::snapshot::tests::{Memory, Source};
 use crate::snapshot::{Reader, Writer};
-
-/// Few enough for parts of some changes each.
-const PART_BYTES: usize = 1_000;
 
 /// Those who are away get no time to come back.
 fn comparisons(member: u64) -> Comparisons {
@@ -55,11 +52,7 @@ impl Member {
 
     fn decide(&mut self, voters: &BTreeSet<u64>) -> Option<Decision> {
         let applied = self.checks.try_recv().ok()?;
-        if let Some(part) = self.comparisons.record_check(&applied)
-            && let Some(own) = self.machine.hash_of(GROUP, part).unwrap()
-        {
-            self.comparisons.set_own_hash(GROUP, own);
-        }
+        self.comparisons.record_check(&applied);
         let alarmed = self.machine.corrupt_members(GROUP).unwrap();
         Some(self.comparisons.decide(GROUP, voters, &alarmed))
     }
@@ -159,32 +152,19 @@ impl Replicas {
     }
 
     /// A member leads and compares digests, if the group is due. Gives the number of entries that it took.
-    fn compare_digests(&mut self, leader: usize) -> usize {
-        let (member, before) = (&self.members[leader], self.log.log.len());
-        if member.machine.uncompared() == [GROUP] {
-            let check = member.comparisons.begin_digests(self.attendance());
-            self.propose(Request::Check(check));
-            self.settle();
+    fn compare_if_due(&mut self, leader: usize) -> usize {
+        let before = self.log.log.len();
+        if self.members[leader].machine.uncompared() == [GROUP] {
+            self.compare(leader);
         }
         self.log.log.len() - before
     }
 
-    /// A member leads and compares one part of the history, if there is any left.
-    fn compare_next(&mut self, leader: usize) -> bool {
-        let attendance = self.attendance();
-        let member = &self.members[leader];
-        let has_alarm = !self.alarms().is_empty();
-        let (Due::Again(first) | Due::Next(first)) = member.comparisons.due(GROUP, has_alarm)
-        else {
-            return false;
-        };
-        let hashed = (member.machine).next_part(GROUP, first, PART_BYTES);
-        let check = member
-            .comparisons
-            .begin(&hashed.unwrap().unwrap(), attendance);
+    /// A member leads and compares digests.
+    fn compare(&mut self, leader: usize) {
+        let check = self.members[leader].comparisons.begin(self.attendance());
         self.propose(Request::Check(check));
         self.settle();
-        true
     }
 
     /// The members with the alarm, as all of them know.
@@ -210,7 +190,6 @@ impl Replicas {
 fn equal_members_are_never_suspected() {
     let mut group = Replicas::new(3);
     let mut random = StdRng::seed_from_u64(7);
-    let (mut parts, mut passes) = (0, 0);
     for step in 0..600 {
         let key = ["a", "b", "c", "d", "e"][random.random_range(0..5)];
         group.propose(match random.random_range(0..10) {
@@ -240,17 +219,11 @@ fn equal_members_are_never_suspected() {
             _ => {}
         }
         if step % 3 == 0 {
-            if group.compare_next(at) {
-                parts += 1;
-            } else {
-                passes += 1;
-                let members = group.members.iter_mut();
-                members.for_each(|member| member.comparisons = comparisons(member.id));
-            }
+            group.compare(at);
+            assert!(group.members[at].comparisons.differing().next().is_none());
             assert_eq!(group.alarms(), [0_u64; 0]);
         }
     }
-    assert!(parts > 100 && passes > 5, "{parts} parts, {passes} passes");
 }
 
 #[test]
@@ -276,8 +249,8 @@ fn equal_digests_raise_no_alarm_and_an_idle_group_gets_no_entry() {
             _ => {}
         }
         let leader = (at + 1) % 3;
-        assert_eq!(group.compare_digests(leader), 2, "step {step}");
-        assert_eq!(group.compare_digests(at), 0, "step {step}");
+        assert_eq!(group.compare_if_due(leader), 2, "step {step}");
+        assert_eq!(group.compare_if_due(at), 0, "step {step}");
     }
 }
 
@@ -288,7 +261,7 @@ fn a_member_with_another_digest_serves_no_read_watch_or_snapshot_until_it_joins_
         group.propose(Request::Put(put("a", "overwritten")));
         group.members[rotten].damage(2);
         group.propose(Request::Put(put("a", "new")));
-        group.compare_digests(leader);
+        group.compare_if_due(leader);
         assert_eq!(group.alarms(), [group.members[rotten].id]);
         for (at, member) in group.members.iter().enumerate() {
             let machine = &member.machine;
@@ -302,24 +275,28 @@ fn a_member_with_another_digest_serves_no_read_watch_or_snapshot_until_it_joins_
             assert_eq!(served, [at != rotten; 4]);
         }
         group.replace(rotten);
-        group.compare_digests(leader);
+        group.compare_if_due(leader);
         assert_eq!(group.alarms(), [0_u64; 0]);
     }
 }
 
-/// A version without digests takes the entry for a comparison of history.
 #[test]
-fn a_comparison_of_digests_names_no_part_of_the_history() {
+fn a_stored_check_of_a_range_of_revisions_applies_and_has_no_effect() {
     let mut group = Replicas::new(1);
     group.propose(Request::Put(put("a", "1")));
-    let member = &group.members[0];
-    let check = member.comparisons.begin_digests(group.attendance());
-    let part = Part {
-        first: check.first,
-        last: check.last,
-        compacted: check.compacted,
-    };
-    assert_eq!(member.machine.hash_of(GROUP, part).unwrap(), None);
+    let member = &mut group.members[0];
+    // Member 2 of 3 begins a comparison of the revisions 1 to 2 with its hash, 9. Member 3 then reports the hash 8.
+    for payload in [
+        &b"\x5a\x0e\x10\x02\x18\x03\x20\x01\x28\x02\x38\x09\x40\x01\x48\x03"[..],
+        b"\x5a\x10\x08\x02\x10\x03\x18\x03\x20\x01\x28\x02\x38\x08\x40\x01\x48\x03",
+    ] {
+        let entry = group.log.entry(EntryKind::Normal, Bytes::from(payload));
+        let outcomes = member.machine.apply(&[entry]).unwrap();
+        assert!(outcomes[0].as_ref().unwrap().result.is_ok());
+    }
+    assert_eq!(member.machine.applied(GROUP).unwrap(), group.log.last());
+    assert!(member.checks.try_recv().is_err());
+    assert_eq!(member.machine.uncompared(), [GROUP]);
 }
 
 #[test]
@@ -335,9 +312,7 @@ fn a_member_with_a_rotten_value_is_found_and_refused_until_it_joins_anew() {
             physical: false,
         }));
         group.members[rotten].damage(50);
-        while group.alarms().is_empty() {
-            assert!(group.compare_next(leader), "it is not found");
-        }
+        group.compare(leader);
         let id = group.members[rotten].id;
         assert_eq!(group.alarms(), [id]);
         for at in 0..3 {
@@ -345,10 +320,10 @@ fn a_member_with_a_rotten_value_is_found_and_refused_until_it_joins_anew() {
         }
         group.replace(rotten);
         // It is believed when they agree.
-        assert!(group.compare_next(leader));
+        group.compare(leader);
         assert_eq!(group.alarms(), [0_u64; 0]);
         assert!(!group.is_refused(rotten));
-        while group.compare_next(leader) {}
+        group.compare(leader);
         assert_eq!(group.alarms(), [0_u64; 0]);
     }
 }
@@ -358,7 +333,7 @@ fn where_nobody_knows_who_is_right_all_are_refused_until_they_agree() {
     let mut group = Replicas::new(2);
     group.propose(Request::Put(put("a", "1")));
     group.members[1].damage(2);
-    assert!(group.compare_next(0));
+    group.compare(0);
     assert_eq!(group.alarms(), [1, 2]);
     assert!(group.is_refused(0) && group.is_refused(1));
     // The alarm is kept, and comes again while they differ.
@@ -385,11 +360,11 @@ fn where_nobody_knows_who_is_right_all_are_refused_until_they_agree() {
     group.alarm(1, AlarmAction::Deactivate);
     group.alarm(2, AlarmAction::Deactivate);
     assert!(!group.is_refused(0));
-    assert!(group.compare_next(0));
+    group.compare(0);
     assert_eq!(group.alarms(), [1, 2]);
     // An operator has the second one join anew.
     group.replace(1);
-    assert!(group.compare_next(0));
+    group.compare(0);
     assert_eq!(group.alarms(), [0_u64; 0]);
 }
 
@@ -400,15 +375,15 @@ fn a_member_that_comes_back_decides_who_is_right() {
     group.members[1].damage(2);
     let away = group.members.pop().unwrap();
     let before = group.log.log.len();
-    assert!(group.compare_next(0));
+    group.compare(0);
     assert_eq!(group.alarms(), [1, 2]);
 
     away.machine.apply(&group.log.log[before..]).unwrap();
     group.members.push(away);
-    assert!(group.compare_next(0));
+    group.compare(0);
     assert_eq!(group.alarms(), [2]);
     group.replace(1);
-    assert!(group.compare_next(0));
+    group.compare(0);
     assert_eq!(group.alarms(), [0_u64; 0]);
 }
 
@@ -420,9 +395,9 @@ fn an_observer_does_not_decide_who_is_right() {
     group.propose(Request::Put(put("a", "1")));
     group.members[0].damage(2);
     group.members[2].damage(2);
-    assert!(group.compare_next(0));
+    group.compare(0);
     assert_eq!(group.alarms(), [1, 2, 3]);
     group.replace(0);
-    assert!(group.compare_next(0));
+    group.compare(0);
     assert_eq!(group.alarms(), [3]);
 }
