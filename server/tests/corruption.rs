@@ -30,7 +30,7 @@ fn rot(node: &Process) {
 /// believes its rows.
 fn forge(node: &Process) {
     let dir = node.data_dir.join("kv");
-    multiraft_kv::downgrade(&dir).unwrap();
+    multiraft_kv::convert_to_old_store(&dir).unwrap();
     let database = Database::builder(dir).open().unwrap();
     let revisions = database.keyspace("revisions", KeyspaceCreateOptions::default);
     let revisions = revisions.unwrap();

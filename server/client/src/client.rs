@@ -23,10 +23,9 @@ use multiraft_proto::node::node_client::NodeClient;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::interceptor::{InterceptedService, Interceptor};
 use tonic::transport::{Endpoint, Uri};
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming, TimeoutExpired};
 
 use crate::cluster::find_replica_via;
-use crate::compat::is_timer_expired;
 use crate::text::escape;
 use crate::tls::ClientTls;
 use crate::{Error, Failover, GROUP_METADATA, GroupRef, Options, Warning, dial};
@@ -484,10 +483,17 @@ fn left_group_id(refusal: &Status) -> Option<u32> {
     id.to_str().ok()?.parse().ok()
 }
 
+/// Whether tonic's own timeout has ended the call, in this client or at the node. That timeout applies in addition to the one in
+/// [`Client::answer`].
+///
+/// A closed connection cancels its calls with the same code, for example when the node refuses the client's certificate.
+/// `Error::source` cannot distinguish the two cases, because a status that the node has sent has no source.
+fn is_timer_expired(status: &Status) -> bool {
+    status.code() == Code::Cancelled && status.message() == TimeoutExpired(()).to_string()
+}
+
 #[cfg(test)]
 mod tests {
-    use tonic::TimeoutExpired;
-
     use super::*;
 
     #[tokio::test]

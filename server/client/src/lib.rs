@@ -11,7 +11,6 @@
 pub mod address;
 mod client;
 pub mod cluster;
-mod compat;
 mod dial;
 mod error;
 #[doc(hidden)]

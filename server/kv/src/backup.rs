@@ -19,7 +19,7 @@
 //!
 //! The submodules:
 //! - `save` writes such a file from a group, and `restore` reads one.
-//! - [`legacy`] reads the backups of multiraft's first release.
+//! - [`migrate`] reads `MRBACKUP` files, whose format is no longer written.
 //! - `state` writes the new group's snapshot for both readers.
 //! - `slice` writes the streams of the continuous backup: full copies of a group, and its later changes. `join` merges them for a
 //!   restore.
@@ -32,7 +32,7 @@ use super::rows::Revision;
 mod auth;
 #[doc(hidden)]
 pub mod join;
-pub mod legacy;
+pub mod migrate;
 mod restore;
 mod salvage;
 mod save;
@@ -44,9 +44,7 @@ pub use restore::{import, restore};
 #[doc(hidden)]
 pub use salvage::{Salvaged, salvage};
 pub use save::Backup;
-pub use state::{BEGINNING, Imported, Restored};
-#[doc(hidden)]
-pub use {restore::import_bumped, state::Bump};
+pub use state::{BEGINNING, Bump, Imported, Restored};
 
 /// The first bytes of the file that `multiraft etcd`, the drop-in replacement for etcd, keeps in the place of etcd's database.
 #[doc(hidden)]

@@ -132,25 +132,20 @@ pub enum Refusal {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// A read or a write of the storage library (`fjall`) has failed. The Raft log still has all applied entries.
+    /// A read or a write of the storage library (`lsm_tree`) has failed. The Raft log still has all applied entries.
     #[error("key-value store: {}", describe(.0))]
-    Storage(#[source] fjall::Error),
+    Storage(#[source] lsm_tree::Error),
     /// A read or a write has failed in the files of one group.
     #[error("key-value store: {}: {}", path.display(), describe(source))]
     File {
         /// The file, or the group's directory if the file is unknown.
         path: PathBuf,
         /// The failure.
-        source: fjall::Error,
+        source: lsm_tree::Error,
     },
     /// The disk is full. The store resumes by itself once there is free space.
     #[error("key-value store: the disk of this node is full; make room, or ask another node")]
     Full,
-    /// The store has stopped after a failed write, and will be reopened. Only a store in an earlier release's format stops.
-    #[error(
-        "key-value store: it is opened anew after a write that failed; try again later, or ask another node"
-    )]
-    Stopped,
     /// The store's directory cannot be created or read. Check its permissions and the free space.
     #[error("key-value store: its directory: {0}")]
     Directory(#[from] std::io::Error),
@@ -173,11 +168,11 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// Whether the failed call is worth retrying: the disk is full, the store is being reopened, or the error [`is_transient`].
+    /// Whether the failed call is worth retrying: the disk is full, or the error [`is_transient`].
     ///
     /// The store recovers from these errors by itself, or soon reports a different error in their place.
     pub fn is_retryable(&self) -> bool {
-        matches!(self, Self::Full | Self::Stopped) || is_transient(self)
+        matches!(self, Self::Full) || is_transient(self)
     }
 
     /// Whether the device has failed a read or a write.
@@ -194,12 +189,11 @@ impl StoreError {
         Self::File { path, source }
     }
 
-    /// Whether the disk has lost or changed bytes. Such damage affects one group. In the format of earlier releases, it affects the
-    /// whole store.
+    /// Whether the disk has lost or changed bytes. Such damage affects one group.
     pub(super) fn is_damage(&self) -> bool {
         match self {
             Self::Damaged { .. } | Self::Mismatch { .. } => true,
-            Self::Directory(_) | Self::Full | Self::Stopped => false,
+            Self::Directory(_) | Self::Full => false,
             Self::Storage(source) | Self::File { source, .. } => indicates_damage(source),
         }
     }
@@ -218,20 +212,20 @@ pub(crate) fn is_transient(error: &(dyn std::error::Error + 'static)) -> bool {
 }
 
 /// Returns the operating system's error inside an error of the storage library.
-pub(super) fn io_cause(error: &fjall::Error) -> Option<&std::io::Error> {
+pub(super) fn io_cause(error: &lsm_tree::Error) -> Option<&std::io::Error> {
     match error {
-        fjall::Error::Io(cause) | fjall::Error::Storage(fjall::LsmError::Io(cause)) => Some(cause),
+        lsm_tree::Error::Io(cause) => Some(cause),
         _ => None,
     }
 }
 
-fn describe(error: &fjall::Error) -> String {
+fn describe(error: &lsm_tree::Error) -> String {
     io_cause(error).map_or_else(|| error.to_string(), ToString::to_string)
 }
 
 /// Whether an error of the storage library means that stored bytes were lost or changed.
-fn indicates_damage(error: &fjall::Error) -> bool {
-    use fjall::{Error, LsmError};
+fn indicates_damage(error: &lsm_tree::Error) -> bool {
+    use lsm_tree::Error;
     if let Some(cause) = io_cause(error) {
         // A seek to a damaged offset gives EINVAL. File systems report their own corruption as EBADMSG or EUCLEAN.
         return matches!(
@@ -244,22 +238,14 @@ fn indicates_damage(error: &fjall::Error) -> bool {
     }
     matches!(
         error,
-        Error::Decompress(_)
+        Error::ChecksumMismatch { .. }
+            | Error::Decompress(_)
             | Error::InvalidTag(_)
             | Error::InvalidTrailer
-            | Error::InvalidVersion(None)
-            | Error::JournalRecovery(_)
+            | Error::InvalidHeader(_)
+            | Error::InvalidVersion(_)
             | Error::Unrecoverable
-            | Error::Storage(
-                LsmError::ChecksumMismatch { .. }
-                    | LsmError::Decompress(_)
-                    | LsmError::InvalidTag(_)
-                    | LsmError::InvalidTrailer
-                    | LsmError::InvalidHeader(_)
-                    | LsmError::InvalidVersion(_)
-                    | LsmError::Unrecoverable
-                    | LsmError::Utf8(_)
-            )
+            | Error::Utf8(_)
     )
 }
 

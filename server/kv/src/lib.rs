@@ -27,6 +27,7 @@
 //! | `machine/load`, `machine/checkpoint` | Loading and unloading the index, and writing to the store |
 //! | `machine/scheduler`, `machine/replace` | Background work, and restoring or removing a group |
 //! | `snapshot`, `store` | A group's state as one stream, and the embedded store |
+//! | `store/migrate`, [`backup::migrate`] | The readers of stores and backups whose formats are no longer written |
 //! | [`backup`], `bolt` | A group as an etcd database, and that database's file format |
 //!
 //! Invariants:
@@ -81,7 +82,8 @@ pub use contain::is_contained;
 pub use error::{KvError, Refusal, StoreError};
 pub use machine::{ApplyOutcome, KvConfig, KvMachine, Response, Usage};
 pub use read::is_in_key_order;
-pub use store::downgrade;
+#[cfg(any(test, feature = "testing"))]
+pub use store::convert_to_old_store;
 #[doc(hidden)]
 pub use store::probe as probe_disk;
 pub use work::Work;

@@ -199,8 +199,8 @@ struct Inner {
 }
 
 impl KvMachine {
-    /// Opens the store in `dir` (for a node: `<data_dir>/kv`), or creates it. A store of an earlier release is migrated
-    /// first. No group's keys are loaded.
+    /// Opens the store in `dir` (for a node: `<data_dir>/kv`), or creates it. The store is migrated if necessary.
+    /// No group's keys are loaded.
     pub fn open(dir: &Path, config: KvConfig) -> Result<Arc<Self>, KvError> {
         let value_cache_bytes = usize::try_from(config.cache_bytes).unwrap_or(usize::MAX);
         let budget = Budget {

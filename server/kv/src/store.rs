@@ -27,7 +27,8 @@ pub(crate) use batch::Batch;
 pub(crate) use device::Device;
 pub use device::probe;
 pub(crate) use file::SCRUB_READ_BYTES;
-pub use legacy::downgrade;
+#[cfg(any(test, feature = "testing"))]
+pub use migrate::convert_to_old_store;
 use multiraft_engine::shortage::is_shortage;
 use multiraft_engine::space::Priority;
 use multiraft_engine::types::GroupId;
@@ -42,13 +43,12 @@ use super::change::Change;
 use super::error::StoreError;
 use super::rows::{Revision, RowKind};
 
-mod aside;
 mod batch;
 mod device;
 mod file;
 mod format;
-mod legacy;
 mod manifest;
+mod migrate;
 mod reclaim;
 mod scrub;
 mod space;
@@ -73,12 +73,12 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// Opens or creates the store in `dir`, and migrates one of an earlier release. `cache_bytes` bounds the block cache.
+    /// Opens or creates the store in `dir`, and migrates it if necessary. `cache_bytes` bounds the block cache.
     pub fn open(dir: &Path, cache_bytes: u64) -> Result<Self, StoreError> {
         match Self::open_or_migrate(dir, cache_bytes) {
-            // If a store of the old format is too damaged to migrate, it is renamed, and an empty store takes its place.
-            Err(error) if error.is_damage() && legacy::is_unmigrated(dir) => {
-                aside::move_aside(dir, &error)?;
+            // If a store is too damaged to migrate, it is renamed, and an empty store takes its place.
+            Err(error) if error.is_damage() && migrate::is_unmigrated(dir) => {
+                migrate::move_aside(dir, &error)?;
                 Self::open_or_migrate(dir, cache_bytes)
             }
             opened => opened,
@@ -97,12 +97,13 @@ impl Store {
 
     fn open_or_migrate(dir: &Path, cache_bytes: u64) -> Result<Self, StoreError> {
         let store = Self::open_trees(dir, cache_bytes)?;
+        migrate::remove_leftovers(dir)?;
         match format::read(dir)? {
             format::Format::Current => {}
             format::Format::Missing => format::write(dir)?,
-            format::Format::Legacy => legacy::upgrade(&store)?,
+            format::Format::Unmigrated => migrate::copy_groups(&store)?,
         }
-        legacy::remove_files(dir)?;
+        migrate::remove_files(dir)?;
         Ok(store)
     }
 
@@ -117,7 +118,6 @@ impl Store {
         fs::create_dir_all(dir)?;
         let lock = format::lock(dir)?;
         format::read(dir)?; // fails for a newer format, before any data is changed
-        legacy::remove_downgrade_dir(dir)?;
         let groups = dir.join(GROUPS);
         fs::create_dir_all(&groups)?;
         let shared = Arc::new(SharedResources::new(
@@ -305,10 +305,9 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
     })
 }
 
-/// Converts an I/O error in a tree's files, which may mean a full disk or damage. `StoreError` wraps such errors in the error type of
-/// fjall, the database library of earlier releases.
+/// Converts an I/O error in a tree's files, which may mean a full disk or damage.
 fn storage_error(error: io::Error) -> StoreError {
-    fjall::Error::Io(error).into()
+    lsm_tree::Error::Io(error).into()
 }
 
 /// Returns the error for a row that does not decode, or is inconsistent with its group.

@@ -6,11 +6,8 @@ use std::process::Command;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use multiraft_proto::admin::admin_client::AdminClient;
-use multiraft_proto::admin::import_request::Part;
-use multiraft_proto::admin::{Backup, ImportRequest};
+use multiraft_proto::admin::Backup;
 use multiraft_proto::mvccpb::KeyValue;
-use multiraft_proto::node::GroupConfig;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
@@ -149,29 +146,6 @@ async fn a_backup_of_the_first_release_is_imported_whole() {
     let text = done(&[node], &import("7", LEGACY.as_ref(), &[]));
     assert!(text.contains("revision 11,"), "{text}");
     check_legacy_keys(node, 7).await;
-
-    // That release's client sends each part as a message in field 2, which is `data` on the wire.
-    let mut parts = vec![Part::Group(GroupConfig {
-        group_id: 8,
-        members: cluster.members(),
-    })];
-    let file = std::fs::read(LEGACY).unwrap();
-    let mut rest = &file[b"MRBACKUP".len()..];
-    while let Some((length, after)) = rest.split_first_chunk() {
-        let (part, after) = after.split_at(u32::from_le_bytes(*length) as usize);
-        parts.push(Part::Data(part.to_vec()));
-        rest = after;
-    }
-    let requests = parts.into_iter().map(|part| ImportRequest {
-        part: Some(part),
-        options: None,
-    });
-    let mut admin = AdminClient::new(node.channel().await);
-    let response = admin.import(tokio_stream::iter(requests)).await.unwrap();
-    // Its response had a number in field 1 and the hash in field 2, as `Backup` has.
-    let decoded = Backup::decode(response.into_inner().encode_to_vec().as_slice());
-    assert_eq!(decoded.unwrap().sha256, file[file.len() - 32..]);
-    check_legacy_keys(node, 8).await;
 }
 
 /// A backup in the first release's format with one put, at revision 2.

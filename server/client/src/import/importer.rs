@@ -9,10 +9,8 @@ use multiraft_proto::admin::{ImportOptions, ImportRequest, ImportResponse};
 use multiraft_proto::node::{GroupConfig, MemberConfig};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response};
+use tonic::Request;
 
-use super::refused;
-use crate::compat::is_import_without_group;
 use crate::groups::own_member;
 use crate::{Client, Error};
 
@@ -68,21 +66,7 @@ impl Importer {
             options: Some(options),
         };
         let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
-        // `--bump-revision` raises the revision of the imported data, but an older node would silently ignore the option. If the
-        // option is set, the stream therefore begins with a version check: a request without a group, which an older node refuses.
-        let options_with_bump = header
-            .options
-            .clone()
-            .filter(|options| options.bump_revision > 0);
-        let version_check = options_with_bump.map(|options| ImportRequest {
-            part: None,
-            options: Some(options),
-        });
-        for request in version_check.into_iter().chain([header.clone()]) {
-            sender
-                .try_send(request)
-                .expect("the queue has room for two");
-        }
+        sender.try_send(header.clone()).expect("the queue is empty");
         // This second sender keeps the stream open if `send` fails.
         let abort_sender = sender.clone();
         let mut admin = client.admin();
@@ -102,12 +86,7 @@ impl Importer {
                 importing.await
             }
         };
-        response.map(Response::into_inner).map_err(|status| {
-            if is_import_without_group(&status) {
-                let message = "the node is too old for --bump-revision: upgrade it first";
-                return refused(message.to_owned()).into();
-            }
-            client.failure("import", status).into()
-        })
+        let response = response.map_err(|status| client.failure("import", status))?;
+        Ok(response.into_inner())
     }
 }

@@ -38,30 +38,17 @@ pub fn restore<F: Read + Seek>(
     token_key: [u8; 32],
     out: &mut dyn SnapshotOut,
 ) -> io::Result<Restored> {
-    import(file, token_key, 0, out).map(|imported| imported.restored)
+    import(file, token_key, Bump::default(), out).map(|imported| imported.restored)
 }
 
 /// Works like [`restore`], but can raise the revision, and returns more details.
 ///
-/// A `bump` above zero is added to the revision, and the new revision is marked compacted, as by
+/// A `bump.amount` above zero is added to the revision, and the new revision is marked compacted, as by
 /// `etcdutl snapshot restore --bump-revision --mark-compacted`.
 ///
 /// # Errors
 /// The errors of [`restore`], and [`ErrorKind::InvalidInput`] for a bump that raises the revision too close to its maximum.
 pub fn import<F: Read + Seek>(
-    file: (F, u64),
-    token_key: [u8; 32],
-    bump: u64,
-    out: &mut dyn SnapshotOut,
-) -> io::Result<Imported> {
-    // `least` is a lower bound for the revision to which `amount` is added; 0 means none.
-    let (amount, least) = (bump, 0);
-    import_bumped(file, token_key, Bump { amount, least }, out)
-}
-
-/// Works like [`import`], but `bump` also has a lower bound for the revision to which its amount is added.
-#[doc(hidden)]
-pub fn import_bumped<F: Read + Seek>(
     (file, bytes): (F, u64),
     token_key: [u8; 32],
     bump: Bump,

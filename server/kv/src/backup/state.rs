@@ -1,5 +1,5 @@
 //! Writes the initial state of an imported group as a Raft snapshot. The readers of both backup formats use this module: `restore`
-//! for etcd's format, and `legacy` for that of multiraft's first release.
+//! for etcd's format, and `migrate` for `MRBACKUP` files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -48,7 +48,7 @@ pub struct Imported {
 /// How an import raises ("bumps") the revision, as `--bump-revision` requests. The new revision is
 /// `max(backup's revision, least) + amount`.
 #[doc(hidden)]
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub struct Bump {
     /// The amount added to the revision. With 0, the revision and the history stay unchanged.
     pub amount: u64,

@@ -1,20 +1,19 @@
-//! Guards a store's directory when it is opened. The version file keeps a release from opening a format that it does not know, and
+//! Guards a store's directory when it is opened. The version file keeps a program from opening a format that it does not know, and
 //! the lock keeps two processes from using the store at once.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
-use super::{legacy, storage_error, sync_dir};
+use super::manifest::damaged_file;
+use super::{migrate, storage_error, sync_dir};
 use crate::error::StoreError;
 
 pub(super) const FILE: &str = "version";
-/// The prefix of the version file. Earlier releases used the database library fjall, whose version file has the same prefix. Those
-/// releases therefore read this file, and refuse the store because they do not know its version byte.
+/// The prefix of the version file in every format.
 const MAGIC: [u8; 3] = *b"FJL";
-/// The version byte that fjall writes.
-const LEGACY: u8 = 3;
-/// The version byte of the current format, which is number 4. The offset of 100 keeps it apart from fjall's own versions.
+/// The version byte of the current format, which is number 4. The offset of 100 keeps it apart from the versions of the library that
+/// `migrate` reads with.
 const CURRENT: u8 = 100 + 4;
 
 /// The format of a store's directory.
@@ -23,8 +22,8 @@ pub(super) enum Format {
     /// The store is new, or has lost its version file. The loss is harmless, because the store's LSM trees have their own
     /// checksums.
     Missing,
-    /// A fjall database, as written by the releases 0.1.0 and 0.1.1.
-    Legacy,
+    /// One database for all groups, which `migrate` converts.
+    Unmigrated,
     /// One LSM tree for each group.
     Current,
 }
@@ -36,14 +35,13 @@ pub(super) fn read(dir: &Path) -> Result<Format, StoreError> {
         contents => contents.map_err(storage_error)?,
     };
     match contents.strip_prefix(&MAGIC) {
-        Some([LEGACY]) => Ok(Format::Legacy),
+        Some([migrate::VERSION]) => Ok(Format::Unmigrated),
         Some([CURRENT]) => Ok(Format::Current),
         Some([version @ 1..=u8::MAX]) => Err(io::Error::other(format!(
             "format {version}: another version of multiraft has written the store: start that one"
         ))
         .into()),
-        // An old database without a valid version file is damaged.
-        _ if legacy::has_files(dir) => Err(fjall::Error::InvalidVersion(None).into()),
+        _ if migrate::has_files(dir) => Err(damaged_file("the version file is not valid")),
         _ => Ok(Format::Missing),
     }
 }
@@ -72,7 +70,7 @@ impl Drop for Lock {
 }
 
 /// Keeps other processes out until the lock is dropped.
-/// The lock is taken on the directory, because fjall takes its own lock on the file named `lock`.
+/// The lock is taken on the directory, because the library in `migrate` takes its own lock on the file named `lock`.
 pub(super) fn lock(dir: &Path) -> Result<Lock, StoreError> {
     let file = File::open(dir)?;
     match file.try_lock() {

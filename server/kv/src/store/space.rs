@@ -213,24 +213,17 @@ impl Space {
     }
 }
 
-// `StoreError` wraps storage errors in the error type of fjall, the database library of earlier releases.
-impl From<fjall::Error> for StoreError {
-    fn from(error: fjall::Error) -> Self {
-        match error {
-            fjall::Error::Poisoned => Self::Stopped,
-            error if is_out_of_space(&error) => Self::Full,
-            error => Self::Storage(error),
+impl From<lsm_tree::Error> for StoreError {
+    fn from(error: lsm_tree::Error) -> Self {
+        if is_out_of_space(&error) {
+            Self::Full
+        } else {
+            Self::Storage(error)
         }
     }
 }
 
-impl From<lsm_tree::Error> for StoreError {
-    fn from(error: lsm_tree::Error) -> Self {
-        fjall::Error::Storage(error).into()
-    }
-}
-
-fn is_out_of_space(error: &fjall::Error) -> bool {
+fn is_out_of_space(error: &lsm_tree::Error) -> bool {
     let kind = io_cause(error).map(io::Error::kind);
     matches!(
         kind,

@@ -281,7 +281,6 @@ fn an_open_store_and_a_newer_one_are_refused() {
             .to_string()
     };
     assert!(refusal().contains("is in use"), "{}", refusal());
-    assert!(downgrade(dir.path()).is_err());
     drop(store);
     fs::write(dir.path().join("version"), b"FJL\xc8").unwrap();
     assert!(refusal().contains("another version"), "{}", refusal());

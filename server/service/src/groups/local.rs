@@ -161,9 +161,8 @@ impl Backend for HostBackend {
         {
             return Err(BackendError::DiskFull);
         }
-        // The store is "stopped" if its last write failed for lack of disk space.
         if self.host.machine().is_store_full() {
-            return Err(BackendError::Unavailable(StoreError::Stopped.to_string()));
+            return Err(BackendError::Unavailable(StoreError::Full.to_string()));
         }
         let proposal = self
             .host

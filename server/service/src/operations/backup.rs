@@ -186,15 +186,8 @@ impl Operations {
         mut requests: Streaming<ImportRequest>,
     ) -> Result<ImportResponse, Status> {
         let first = next_request(&mut requests).await?.unwrap_or_default();
-        // The group to start is in the first request, or in the second if the first has only options.
-        let part = match (first.part, &first.options) {
-            (None, Some(_)) => next_request(&mut requests)
-                .await?
-                .and_then(|second| second.part),
-            (part, _) => part,
-        };
         let options = first.options.unwrap_or_default();
-        let Some(Part::Group(config)) = part else {
+        let Some(Part::Group(config)) = first.part else {
             return Err(Status::invalid_argument(
                 "the first part of an import must be the group to start",
             ));

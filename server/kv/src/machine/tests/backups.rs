@@ -164,7 +164,11 @@ fn an_export_ends_with_the_bumped_revision() {
     let (revision, _) = bench.machine.size(GROUP).unwrap();
     let (file, mut state) = (backup_of(&bench.machine, GROUP), Memory::default());
     let source = (Cursor::new(&file), file.len() as u64);
-    backup::import(source, [7; 32], 1000, &mut state).unwrap();
+    let bump = backup::Bump {
+        amount: 1000,
+        least: 0,
+    };
+    backup::import(source, [7; 32], bump, &mut state).unwrap();
     restore_at_beginning(&bench.machine, &state.0);
     let read = |group, revision| bench.machine.range(group, &all_at(revision));
     assert_eq!(read(OTHER, 0).unwrap().kvs, read(GROUP, 0).unwrap().kvs);
@@ -182,7 +186,9 @@ fn a_damaged_backup_of_the_first_release_is_refused() {
     /// The header's fields about the source group end here. No checksum covers them, and none is used.
     const HEADER_END: usize = 101;
     let whole = include_bytes!("../../../../tests/fixtures/ef8e1ed-group.backup");
-    let import = |file: &[u8]| backup::legacy::import(file, 0, &mut Memory::default());
+    let import = |file: &[u8]| {
+        backup::migrate::import(file, backup::Bump::default(), &mut Memory::default())
+    };
     assert_eq!(import(whole).unwrap().0.restored.revision, 11);
     assert!(import(&[&whole[..], &[0]].concat()).is_err());
     for at in 0..whole.len() {

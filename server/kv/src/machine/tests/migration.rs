@@ -19,14 +19,13 @@ fn change_key(main: i64) -> Vec<u8> {
 }
 
 /// A store of release 09a7341 with [`stored_group`], and a copy of it as [`OTHER`].
-fn legacy_store() -> tempfile::TempDir {
+fn old_store() -> tempfile::TempDir {
     let Bench { dir, machine, log } = stored_group();
     let of_other: Vec<_> = log.into_iter().map(|(_, entry)| (OTHER, entry)).collect();
     machine.apply(&of_other).unwrap();
     machine.flush().unwrap();
     drop(machine);
-    assert_eq!(crate::downgrade(dir.path()).unwrap(), Some(2));
-    assert_eq!(crate::downgrade(dir.path()).unwrap(), None);
+    crate::convert_to_old_store(dir.path()).unwrap();
     dir
 }
 
@@ -103,7 +102,7 @@ fn a_store_of_the_first_version_is_opened_and_has_its_data() {
 
 #[test]
 fn heads_without_checksums_get_them_and_the_digest_is_that_of_the_peers() {
-    let dir = legacy_store();
+    let dir = old_store();
     edit(dir.path(), "revisions", |revisions| {
         let row = revisions.get(change_key(4)).unwrap().unwrap();
         let mut head = Head::decode(&row.to_vec().into()).unwrap();
@@ -121,8 +120,8 @@ fn heads_without_checksums_get_them_and_the_digest_is_that_of_the_peers() {
 /// The old release has run again after the kill: it has changed one group and deleted the other.
 #[test]
 fn an_interrupted_migration_keeps_no_stale_tree() {
-    let interrupted = legacy_store();
-    let finished = legacy_store();
+    let interrupted = old_store();
+    let finished = old_store();
     drop(open(finished.path()));
     let trees = |dir: &tempfile::TempDir| dir.path().join("groups");
     copy_dir(&trees(&finished), &trees(&interrupted));
@@ -159,7 +158,7 @@ fn an_interrupted_migration_keeps_no_stale_tree() {
 fn a_damaged_group_is_left_to_be_refilled_and_the_old_files_are_kept() {
     let damages: [(&str, Vec<u8>); 2] = [("values", change_key(4)), ("revisions", change_key(5))];
     for (keyspace, key) in damages {
-        let dir = legacy_store();
+        let dir = old_store();
         edit(dir.path(), keyspace, |rows| rows.remove(key).unwrap());
         let machine = open(dir.path());
         restore::assert_emptied(&machine, GROUP);
@@ -173,11 +172,24 @@ fn a_damaged_group_is_left_to_be_refilled_and_the_old_files_are_kept() {
 }
 
 #[test]
+fn the_working_directory_of_an_interrupted_downgrade_is_deleted() {
+    let Bench { dir, machine, .. } = stored_group();
+    drop(machine);
+    let working_dir = dir.path().join("downgrade");
+    copy_dir(old_store().path(), &working_dir);
+    let machine = open(dir.path());
+    restore::assert_same((&stored_group().machine, GROUP), (&machine, GROUP));
+    assert!(!working_dir.exists());
+}
+
+#[test]
 fn an_old_store_that_cannot_be_opened_is_moved_aside() {
-    let dir = legacy_store();
-    std::fs::write(dir.path().join("keyspaces/1/current"), [7; 25]).unwrap();
-    assert_eq!(open(dir.path()).groups().unwrap(), []);
-    std::fs::remove_dir_all(dir.path().with_extension("damaged-1")).unwrap();
+    for file in ["keyspaces/1/current", "version"] {
+        let dir = old_store();
+        std::fs::write(dir.path().join(file), [7; 25]).unwrap();
+        assert_eq!(open(dir.path()).groups().unwrap(), [], "{file}");
+        std::fs::remove_dir_all(dir.path().with_extension("damaged-1")).unwrap();
+    }
 }
 
 #[test]
@@ -185,7 +197,7 @@ fn an_old_store_that_cannot_be_opened_is_moved_aside() {
 fn a_disk_that_is_too_small_is_named_before_anything_is_copied() {
     let disk = Disk::mount(200).unwrap();
     let dir = disk.path().join("kv");
-    copy_dir(legacy_store().path(), &dir);
+    copy_dir(old_store().path(), &dir);
     edit(&dir, "groups", |_| ()); // trims the journal, which was copied with its holes filled
     let ballast = disk.fill(512 << 10);
     let error = KvMachine::open(&dir, KvConfig::default()).err().unwrap();

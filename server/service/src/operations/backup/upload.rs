@@ -1,6 +1,6 @@
 //! Receives an uploaded backup: spools it to a temporary file, verifies it, and writes it as the new group's snapshot.
 //!
-//! The backup is an etcd snapshot file, or has the *legacy* format of multiraft's first release. An etcd snapshot file may end with
+//! The backup is an etcd snapshot file, or an `MRBACKUP` file (see [`migrate`]). An etcd snapshot file may end with
 //! the SHA-256 of its other bytes.
 //!
 //! `Operations::import_from` passes an `Upload` to the Raft engine. The engine calls `Upload::write_to`, which performs these steps.
@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 use multiraft_engine::snapshot::{SnapshotOut, SnapshotView};
 use multiraft_engine::space::{Claim, Priority};
-use multiraft_kv::backup::{self, Bump, Imported, Restored, legacy};
+use multiraft_kv::backup::{self, Bump, Imported, Restored, migrate};
 use multiraft_proto::admin::{Backup, ImportResponse};
 use sha2::{Digest, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
@@ -50,18 +50,9 @@ pub(super) struct Upload {
     pub _permits: (TransferPermits, OwnedSemaphorePermit),
 }
 
-/// How the requests carry the backup.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Framing {
-    /// The requests carry consecutive pieces of a file, which may have either format.
-    File,
-    /// Each request carries one part of a legacy backup, without the file's framing. A client of the first release sends these.
-    LegacyParts,
-}
-
 impl SnapshotView for Upload {
     fn write_to(&mut self, out: &mut dyn SnapshotOut) -> io::Result<()> {
-        let (spool, framing) = self.receive()?;
+        let spool = self.receive()?;
         let response_sender = self.response_sender.take().expect("a view is written once");
         let (imported, backup) = spool.import(
             self.bump,
@@ -76,8 +67,7 @@ impl SnapshotView for Upload {
             .extend(Priority::Accepted, imported.restored.bytes)?;
         let listed = imported.oversized.iter().take(MAX_LISTED_KEYS);
         let response = ImportResponse {
-            sha256: backup.sha256.clone(),
-            backup: (framing == Framing::File).then_some(backup),
+            backup: Some(backup),
             index: imported.index.0,
             oversized_count: imported.oversized.len() as u64,
             oversized_keys: listed.map(|key| key.to_vec()).collect(),
@@ -88,36 +78,19 @@ impl SnapshotView for Upload {
 }
 
 impl Upload {
-    /// Writes the whole upload to a temporary file. Returns that file and the upload's framing.
-    fn receive(&mut self) -> io::Result<(SpoolFile, Framing)> {
+    /// Writes the whole upload to a temporary file.
+    fn receive(&mut self) -> io::Result<SpoolFile> {
         let mut spool = SpoolFile::new(tempfile::tempfile_in(&self.dir)?);
-        let mut next = self.next_part()?;
-        let framing = if next.as_deref().is_some_and(legacy::is_header) {
-            // The parts are assembled into a legacy file: its magic bytes, and then each part with a length prefix.
-            spool.append(&legacy::MAGIC)?;
-            Framing::LegacyParts
-        } else {
-            Framing::File
-        };
-        while let Some(data) = next {
-            match framing {
-                Framing::File if data.len() > MAX_PART_BYTES => {
-                    return Err(invalid("a part of more than 1 MiB"));
-                }
-                Framing::File => {}
-                // The legacy reader later refuses a part that is too long.
-                Framing::LegacyParts => {
-                    let length = u32::try_from(data.len()).unwrap_or(u32::MAX);
-                    spool.append(&length.to_le_bytes())?;
-                }
+        while let Some(data) = self.next_part()? {
+            if data.len() > MAX_PART_BYTES {
+                return Err(invalid("a part of more than 1 MiB"));
             }
             // On a nearly full disk, the upload is refused at the same point as clients' puts.
             self.claim.extend(Priority::Puts, data.len() as u64)?;
             spool.append(&data)?;
             self.claim.on_written(data.len() as u64);
-            next = self.next_part()?;
         }
-        Ok((spool, framing))
+        Ok(spool)
     }
 
     fn next_part(&mut self) -> io::Result<Option<Vec<u8>>> {
@@ -213,16 +186,16 @@ impl SpoolFile {
         Ok(())
     }
 
-    /// Writes the new group's snapshot from the file, which is an etcd snapshot or a legacy backup.
+    /// Writes the new group's snapshot from the file, which is an etcd snapshot or an `MRBACKUP` file.
     ///
     /// Returns a summary of the imported state, and the file's size, hash and revision.
     fn import(mut self, bump: Bump, out: &mut dyn SnapshotOut) -> io::Result<(Imported, Backup)> {
-        let mut magic = [0; legacy::MAGIC.len()];
-        let is_legacy = self.file.read_exact_at(&mut magic, 0).is_ok() && magic == legacy::MAGIC;
-        let (imported, bytes, sha256) = if is_legacy {
+        let mut magic = [0; migrate::MAGIC.len()];
+        let is_mrbackup = self.file.read_exact_at(&mut magic, 0).is_ok() && magic == migrate::MAGIC;
+        let (imported, bytes, sha256) = if is_mrbackup {
             self.flush_tail(self.tail.len())?;
             self.file.rewind()?;
-            let (imported, checksum) = legacy::import_bumped(BufReader::new(self.file), bump, out)?;
+            let (imported, checksum) = migrate::import(BufReader::new(self.file), bump, out)?;
             (imported, checksum.bytes, checksum.sha256)
         } else {
             let (file, bytes, sha256) = self.finish_etcd_snapshot()?;
@@ -232,7 +205,7 @@ impl SpoolFile {
             }
             // The new group signs its users' auth tokens with this key.
             let token_key = rand::random();
-            let imported = backup::import_bumped((file, bytes), token_key, bump, out)?;
+            let imported = backup::import((file, bytes), token_key, bump, out)?;
             (imported, bytes, sha256)
         };
         let backup = Backup {

@@ -6,11 +6,11 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use super::sync_dir;
 use crate::error::StoreError;
+use crate::store::sync_dir;
 
 /// Renames the directory of a store that cannot be opened.
-pub(super) fn move_aside(dir: &Path, error: &StoreError) -> io::Result<()> {
+pub(in crate::store) fn move_aside(dir: &Path, error: &StoreError) -> io::Result<()> {
     let to = unused_name(dir)?;
     fs::rename(dir, &to)?;
     dir.parent().map_or(Ok(()), sync_dir)?;

@@ -1,4 +1,4 @@
-//! Opens, moves and deletes a store in the old format of releases 0.1.0 and 0.1.1, for the submodules that convert from and to it.
+//! Migrates a store of the releases 0.1.0 and 0.1.1 when a node starts. No row is ever written in their format.
 //!
 //! In that format all groups share one database of the LSM library fjall, with four *keyspaces* (fjall's term for tables):
 //!
@@ -11,29 +11,35 @@
 //! ```
 //! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request.
 //!
-//! Both formats can coexist in one directory. The version file says which one is current, so a conversion in either direction
-//! takes effect with one rename.
+//! Both formats can coexist in one directory. The version file says which one is current, so the migration takes effect with one
+//! rename. `copy` performs it, and `aside` keeps a store that is too damaged for it.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-pub use downgrade::downgrade;
+pub(super) use aside::move_aside;
+pub(super) use copy::copy_groups;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions};
 use multiraft_engine::types::GroupId;
-pub(super) use upgrade::upgrade;
+#[cfg(any(test, feature = "testing"))]
+pub use testing::convert_to_old_store;
 
 use super::manifest::{self, catch_panic, damaged_file};
-use super::{aside, sync_dir};
+use super::{storage_error, sync_dir};
 use crate::error::StoreError;
 
-mod downgrade;
-mod upgrade;
+mod aside;
+mod copy;
+#[cfg(any(test, feature = "testing"))]
+mod testing;
 
+/// The byte that fjall writes into the version file.
+pub(super) const VERSION: u8 = 3;
 const KEYSPACES: &str = "keyspaces";
 /// The marker file of a database from which the migration could not read some group. Such a database is moved aside instead of being
 /// deleted. The marker is a copy of the old version file, and becomes the version file of the moved database.
 const KEEP_MARKER: &str = "keep-damaged";
-/// A downgrade builds the database in this directory of the store.
+/// The working directory of `multiraft store downgrade`, a command up to release 0.5.0. An interrupted run left it in the store.
 const DOWNGRADE_DIR: &str = "downgrade";
 // The one-byte markers that can replace a group's state in the keyspace `groups`; see the table above.
 const REMOVING: u8 = 2;
@@ -44,7 +50,7 @@ const EMPTIED: u8 = 4;
 const DAMAGED_SEQNO: u64 = 1 << 62;
 
 /// An open database of the old format, with its keyspaces.
-struct Legacy {
+struct OldStore {
     groups: Keyspace,
     revisions: Keyspace,
     values: Keyspace,
@@ -52,7 +58,7 @@ struct Legacy {
     database: Database,
 }
 
-impl Legacy {
+impl OldStore {
     /// Opens or creates the database, without background threads.
     fn open(dir: &Path) -> Result<Self, StoreError> {
         for keyspace in fs::read_dir(dir.join(KEYSPACES)).into_iter().flatten() {
@@ -76,6 +82,23 @@ impl Legacy {
             settings: keyspace("settings")?,
             database,
         })
+    }
+}
+
+impl From<fjall::Error> for StoreError {
+    fn from(error: fjall::Error) -> Self {
+        use fjall::Error;
+        match error {
+            Error::Storage(cause) => cause.into(),
+            Error::Io(cause) => storage_error(cause),
+            Error::Decompress(_)
+            | Error::InvalidTag(_)
+            | Error::InvalidTrailer
+            | Error::InvalidVersion(None)
+            | Error::JournalRecovery(_)
+            | Error::Unrecoverable => damaged_file(error),
+            _ => storage_error(io::Error::other(error)),
+        }
     }
 }
 
@@ -115,8 +138,8 @@ fn move_files(from: &Path, to: &Path) -> io::Result<()> {
     sync_dir(to)
 }
 
-/// Deletes the working directory of a downgrade.
-pub(super) fn remove_downgrade_dir(dir: &Path) -> io::Result<()> {
+/// Deletes [`DOWNGRADE_DIR`], if it exists.
+pub(super) fn remove_leftovers(dir: &Path) -> io::Result<()> {
     let work = dir.join(DOWNGRADE_DIR);
     if work.exists() {
         fs::remove_dir_all(work)

@@ -12,7 +12,7 @@ use std::{fs, io};
 
 use multiraft_engine::types::GroupId;
 
-use super::{EMPTIED, KEEP_MARKER, Legacy, REMOVING, RESTORING, row_key};
+use super::{EMPTIED, KEEP_MARKER, OldStore, REMOVING, RESTORING, row_key};
 use crate::error::StoreError;
 use crate::rows::head::{Head, has_separate_value, join_change};
 use crate::rows::{GroupState, RowKind, Summary, revision_of};
@@ -36,28 +36,28 @@ enum GroupRow {
 }
 
 /// Copies all groups into trees, and marks the store as migrated.
-pub(in crate::store) fn upgrade(store: &Store) -> Result<(), StoreError> {
-    let legacy = Legacy::open(&store.dir)?;
-    let groups = groups(&legacy)?;
+pub(in crate::store) fn copy_groups(store: &Store) -> Result<(), StoreError> {
+    let old = OldStore::open(&store.dir)?;
+    let groups = groups(&old)?;
     // The earlier release may have run again after an interrupted migration, and may have removed groups.
-    let legacy_ids: BTreeSet<GroupId> = groups.iter().map(|(group, _)| *group).collect();
+    let old_ids: BTreeSet<GroupId> = groups.iter().map(|(group, _)| *group).collect();
     for group in store
         .groups()
         .into_iter()
-        .filter(|id| !legacy_ids.contains(id))
+        .filter(|id| !old_ids.contains(id))
     {
         store.remove(group)?;
     }
     let mut uncopied = groups;
     uncopied.retain(|&(group, row)| !is_copied(store, group, row));
-    check_free_space(store, &legacy, &uncopied)?;
-    let (total, mut logged_at) = (legacy_ids.len(), None::<Instant>);
+    check_free_space(store, &old, &uncopied)?;
+    let (total, mut logged_at) = (old_ids.len(), None::<Instant>);
     for (done, &(group, row)) in (total - uncopied.len()..).zip(&uncopied) {
         if logged_at.is_none_or(|logged_at| logged_at.elapsed() >= PROGRESS_PERIOD) {
             logged_at = Some(Instant::now());
             tracing::info!(done, total, "migrating the groups of the key-value store");
         }
-        match copy(store, &legacy, group, row) {
+        match copy(store, &old, group, row) {
             Err(error) if error.is_damage() => {
                 tracing::error!(%group, %error, "the group is not migrated, and will be refilled");
                 // The marker file prevents the deletion of the old database, so that the operator can inspect it. The group starts
@@ -69,16 +69,16 @@ pub(in crate::store) fn upgrade(store: &Store) -> Result<(), StoreError> {
         }
         store.close(group);
     }
-    drop(legacy);
+    drop(old);
     format::write(&store.dir)?;
     tracing::info!(groups = total, "the key-value store is migrated");
     Ok(())
 }
 
 /// Lists the groups of the old database, except those that were being removed.
-fn groups(legacy: &Legacy) -> Result<Vec<(GroupId, GroupRow)>, StoreError> {
+fn groups(old: &OldStore) -> Result<Vec<(GroupId, GroupRow)>, StoreError> {
     let mut groups = Vec::new();
-    for row in legacy.groups.iter() {
+    for row in old.groups.iter() {
         let (key, value) = row.into_inner()?;
         let Ok(id) = <[u8; 4]>::try_from(&*key) else {
             continue;
@@ -104,7 +104,7 @@ fn is_copied(store: &Store, group: GroupId, row: GroupRow) -> bool {
 /// Fails before anything is written if the copies may not fit.
 fn check_free_space(
     store: &Store,
-    legacy: &Legacy,
+    old: &OldStore,
     uncopied: &[(GroupId, GroupRow)],
 ) -> Result<(), StoreError> {
     let free = store.space.free_bytes();
@@ -112,7 +112,7 @@ fn check_free_space(
     // Twice the size of the old files is taken to be enough. If that much is free, the rows need not be counted.
     if store
         .space
-        .check_free(needed + 2 * legacy.database.disk_space()?)
+        .check_free(needed + 2 * old.database.disk_space()?)
         .is_ok()
     {
         return Ok(());
@@ -120,7 +120,7 @@ fn check_free_space(
     // The old files may be mostly garbage, so only the live rows count. Each row of `revisions` holds one change (a put or a
     // deletion). Its decoded `Head` gives the change's whole size, including a long value that is stored separately.
     for (group, _) in uncopied {
-        let rows = legacy.revisions.prefix(row_key(*group, &[]));
+        let rows = old.revisions.prefix(row_key(*group, &[]));
         let rows = rows.map_while(|row| Head::decode(&row.value().ok()?.to_vec().into()));
         needed += rows.map(|head| head.bytes as u64 + ROW_BYTES).sum::<u64>();
     }
@@ -133,19 +133,18 @@ fn check_free_space(
 fn no_space_error(dir: &Path, needed: u64, free: u64) -> StoreError {
     let (needed, free) = (needed.div_ceil(1 << 20) + 1, free >> 20);
     let advice = format!(
-        "migrating {} needs {needed} MiB of free space, and the disk has {free} MiB: make room, or start the \
-         previous release",
+        "migrating {} needs {needed} MiB of free space, and the disk has {free} MiB: make room",
         dir.display()
     );
     io::Error::new(io::ErrorKind::StorageFull, advice).into()
 }
 
 /// Copies one group into a new, empty tree.
-fn copy(store: &Store, legacy: &Legacy, group: GroupId, row: GroupRow) -> Result<(), StoreError> {
+fn copy(store: &Store, old: &OldStore, group: GroupId, row: GroupRow) -> Result<(), StoreError> {
     store.clear(group)?;
     match row {
         GroupRow::Present(state) => {
-            store.write(group, 0, |batch| copy_rows(legacy, group, state, batch))
+            store.write(group, 0, |batch| copy_rows(old, group, state, batch))
         }
         GroupRow::Emptied => Ok(()),
         GroupRow::Damaged => Err(StoreError::Damaged {
@@ -157,7 +156,7 @@ fn copy(store: &Store, legacy: &Legacy, group: GroupId, row: GroupRow) -> Result
 
 /// Validates a group's old rows and adds them to the batch, followed by the group's summary row.
 fn copy_rows(
-    legacy: &Legacy,
+    old: &OldStore,
     group: GroupId,
     state: GroupState,
     batch: &mut Batch<'_>,
@@ -167,7 +166,7 @@ fn copy_rows(
     let mut last_revision = None;
     for (kind, keyspace) in RowKind::ALL
         .into_iter()
-        .zip([&legacy.revisions, &legacy.settings])
+        .zip([&old.revisions, &old.settings])
     {
         let damaged = || damaged_row(group, kind);
         for row in keyspace.prefix(&prefix) {
@@ -175,7 +174,7 @@ fn copy_rows(
             let key = &whole_key[prefix.len()..];
             // A change with a long value is stored in two rows: a "head", and the value. Join them.
             if kind == RowKind::Revision && has_separate_value(&value) {
-                let long_value = legacy.values.get(&whole_key)?.ok_or_else(damaged)?;
+                let long_value = old.values.get(&whole_key)?.ok_or_else(damaged)?;
                 let whole = join_change(&value, long_value.to_vec().into()).ok_or_else(damaged)?;
                 value = (&*whole).into();
             }

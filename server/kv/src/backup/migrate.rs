@@ -5,7 +5,6 @@
 //! data = a group's snapshot in version 1, cut into pieces
 //! end  = the length and the SHA-256 of all data
 //! ```
-//! The `Admin.Import` call of the first release carried the same parts, one in each request.
 
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, ErrorKind, Read};
@@ -66,29 +65,12 @@ pub struct Checksum {
     pub sha256: Vec<u8>,
 }
 
-/// Whether these bytes are one encoded header part. An etcd snapshot never matches: it starts with a zero byte, which is not a
-/// valid protobuf tag.
-pub fn is_header(bytes: &[u8]) -> bool {
-    Envelope::decode(bytes).is_ok_and(|envelope| matches!(envelope.part, Some(Part::Header(_))))
-}
-
-/// Reads a backup, and writes the initial state of a new group to `out`. `bump` is added to the revision, as in
+/// Reads a backup, and writes the initial state of a new group to `out`. `bump` raises the revision, as in
 /// [`import`](super::import). Returns the details of the new group, and the file's verified checksum.
 ///
 /// # Errors
 /// [`ErrorKind::InvalidData`] if the file is damaged, or the I/O error of `file` or `out`.
 pub fn import(
-    file: impl Read,
-    bump: u64,
-    out: &mut dyn SnapshotOut,
-) -> io::Result<(Imported, Checksum)> {
-    let (amount, least) = (bump, 0);
-    import_bumped(file, Bump { amount, least }, out)
-}
-
-/// Works like [`import`], but adds `bump.amount` to the larger of the backup's revision and `bump.least`.
-#[doc(hidden)]
-pub fn import_bumped(
     file: impl Read,
     bump: Bump,
     out: &mut dyn SnapshotOut,
