@@ -113,7 +113,7 @@ impl<U: Name + Default + 'static> Decoder for MessageDecoder<U> {
 }
 
 /// Returns whether a request's wire size, `bytes`, far exceeds the size of its known fields. Rate limits charge only for those
-/// fields, although all bytes had to be read. A response never counts as padded, because a newer node's may be mostly new fields.
+/// fields, although all bytes had to be read. A response is not charged, so it never counts as padded.
 fn is_padded<M: Name>(message: &M, bytes: usize) -> bool {
     let allowance = if M::NAME == LeaseKeepAliveRequest::NAME {
         MAX_RENEWAL_PADDING_BYTES

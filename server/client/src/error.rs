@@ -61,7 +61,7 @@ impl Error {
     }
 
     /// Whether a node has refused a call to the directory, the Raft group that stores the cluster's metadata. The node either is
-    /// not enrolled (registered) there, or runs a release without that service.
+    /// not enrolled (registered) there, or the endpoint serves only etcd's API.
     pub fn is_without_directory(&self) -> bool {
         matches!(self, Self::Status { status, .. }
             if status.code() == Code::Unimplemented || status.metadata().contains_key(NOT_ENROLLED))
@@ -113,9 +113,7 @@ pub enum Warning {
     #[error("warning: {0}; its replicas are not shown")]
     NodeUnasked(Error),
     // Adoption enrols a running node in the directory, together with its existing groups.
-    #[error(
-        "node {node} is not enrolled, and is adopted first: its disk cannot go back to release 0.1.1 or earlier then"
-    )]
+    #[error("node {node} is not enrolled, and is adopted first")]
     Adopting { node: u32 },
     /// A message about the progress or the result of an import.
     #[doc(hidden)]

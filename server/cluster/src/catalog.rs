@@ -21,7 +21,7 @@ use multiraft_server_client::GroupRef;
 use multiraft_server_client::refusal::Advice;
 use tonic::Status;
 
-use crate::internal::{RECORDS_VERSION, tenant_of};
+use crate::internal::tenant_of;
 use crate::record::{directory_group, is_directory, is_live, list, members, port};
 
 /// The id that stands for this cluster's own directory in the keys of `Catalog::by_tenant`.
@@ -288,15 +288,6 @@ impl Catalog {
         self.pending()
             .find(reserves_name)
             .map(|group| group.group_id)
-    }
-
-    /// Returns the nodes whose release does not support fences. They would drop newer record fields, and their replicas would stop at
-    /// a fence entry. Retired nodes are ignored.
-    pub(crate) fn nodes_on_older_release(&self) -> Vec<u32> {
-        let older = self
-            .nodes()
-            .filter(|node| node.wish() != Wish::Retired && node.records_version < RECORDS_VERSION);
-        older.map(|node| node.node_id).collect()
     }
 
     /// Returns the live groups by port.

@@ -18,9 +18,6 @@ use multiraft_proto::cluster::group_record::State;
 pub use crate::directory::replacement::is_import;
 use crate::is_directory;
 
-/// The version of the record format that this program supports. Each node reports it as `records_version`.
-pub const RECORDS_VERSION: u32 = 1;
-
 /// The lowest of the group ids that are reserved for the directory, which is the Raft group that stores the records of all nodes and
 /// groups. Each recovery of the directory starts a group with a new id.
 pub const FIRST_DIRECTORY: GroupId = GroupId(crate::record::FIRST_DIRECTORY_ID);

@@ -63,13 +63,6 @@ impl Lease {
     pub fn ttl_duration(&self) -> Duration {
         Duration::from_secs(self.ttl.unsigned_abs())
     }
-
-    /// Returns the TTL minus all the time since the last renewal, including periods without a leader. A leader that runs an older
-    /// release counts those periods, so this is the right estimate under such a leader.
-    pub fn remaining_without_pauses(&self) -> Duration {
-        self.ttl_duration()
-            .saturating_sub(self.renewed_at.elapsed())
-    }
 }
 
 /// The leases of a group.

@@ -40,7 +40,7 @@ enum Request {
     Clock,
     /// A notice about the sender's memory.
     Memory(MemoryNotice),
-    /// A request of a web console, with its topic. `None` if the request is malformed, or unknown to this version.
+    /// A request of a web console, with its topic. `None` if the request is malformed.
     Report(Option<About>),
 }
 

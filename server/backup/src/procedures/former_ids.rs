@@ -39,13 +39,7 @@ pub(super) async fn skip_source_ids(source: &Source, directory: &Directory) -> R
         least_group_id,
         ..UpdateClusterRequest::default()
     };
-    let changed = directory.update_cluster(request).await?;
-    // A leader of an earlier release ignores `least_group_id`, so the effect is checked.
-    if changed.cluster.unwrap_or_default().next_group_id < least_group_id {
-        return Err(source.refusal(
-            "the directory's leader would give the old group ids to other tenants: upgrade the nodes".to_owned(),
-        ));
-    }
+    directory.update_cluster(request).await?;
     Ok(())
 }
 

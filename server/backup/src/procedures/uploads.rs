@@ -125,11 +125,7 @@ impl<'a> Uploads<'a> {
                         // A retry would not fix these errors.
                         if matches!(
                             error.code(),
-                            Some(
-                                Code::FailedPrecondition
-                                    | Code::Unimplemented
-                                    | Code::PermissionDenied
-                            )
+                            Some(Code::FailedPrecondition | Code::PermissionDenied)
                         ) {
                             return;
                         }

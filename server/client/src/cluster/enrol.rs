@@ -111,28 +111,15 @@ pub(crate) async fn enrol_together(
     members: &[MemberConfig],
     options: &Options,
 ) -> Result<(), Error> {
-    let (mut directories, mut outdated_endpoint) = (Vec::new(), None);
+    let mut directories = Vec::new();
     for node in nodes {
-        match Directory::at(what, node, options).await {
-            Ok(directory) => directories.push(directory),
-            // This node runs a release that has no Directory service.
-            Err(failure) if failure.code() == Some(Code::Unimplemented) => {
-                outdated_endpoint = Some(node.endpoint());
-            }
-            // The node is not enrolled, is down, or refuses this client. The caller's operation reports the last two cases itself.
-            Err(_) => {}
-        }
+        // After a failure, the node is not enrolled, is down, or refuses this client. The caller's operation reports the last two cases
+        // itself.
+        directories.extend(Directory::at(what, node, options).await.ok());
     }
     let Some(directory) = directories.first() else {
         return Ok(());
     };
-    let refused = |message| Err(Error::Refused { what, message });
-    let enrolled_endpoint = directory.client.endpoint();
-    if let Some(old) = outdated_endpoint {
-        return refused(format!(
-            "the node at {enrolled_endpoint} is enrolled, and the node at {old} is too old for that: upgrade it"
-        ));
-    }
     // `survey` is the directory's report of the cluster's state.
     let directory_id_of =
         |directory: &Directory| directory.survey.cluster.map(|cluster| cluster.directory_id);
@@ -140,10 +127,11 @@ pub(crate) async fn enrol_together(
         .iter()
         .find(|other| directory_id_of(other) != directory_id_of(directory))
     {
-        let other = other.client.endpoint();
-        return refused(format!(
-            "the nodes at {enrolled_endpoint} and {other} belong to different directories, and cannot share a group"
-        ));
+        let (one, other) = (directory.client.endpoint(), other.client.endpoint());
+        let message = format!(
+            "the nodes at {one} and {other} belong to different directories, and cannot share a group"
+        );
+        return Err(Error::Refused { what, message });
     }
     directory.adopt_missing(members).await
 }

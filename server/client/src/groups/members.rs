@@ -41,25 +41,20 @@ impl NewMember {
     }
 
     /// Checks that the node can serve `group`, which has a dedicated client port. Fails if another group on the node uses that
-    /// port, or if the node's version is too old.
+    /// port.
     async fn check_port(&self, group: &GroupStatus) -> Result<(), Error> {
         let (node_status, port) = (self.client.status(&[]).await?, group.port);
         let other = node_status
             .groups
             .iter()
             .find(|other| other.port == port && other.group_id != group.group_id);
-        let message = match other {
-            Some(other) => format!(
-                "group {} on node {} has port {port} too: change one with `group set`",
-                other.group_id, node_status.node_id
-            ),
-            // The command format is the version of the log entries that a node can apply.
-            None if node_status.command_format < group.command_format => format!(
-                "node {} is too old for a group with a port: upgrade it",
-                node_status.node_id
-            ),
-            None => return Ok(()),
+        let Some(other) = other else {
+            return Ok(());
         };
+        let message = format!(
+            "group {} on node {} has port {port} too: change one with `group set`",
+            other.group_id, node_status.node_id
+        );
         Err(Error::Refused {
             what: "add",
             message,

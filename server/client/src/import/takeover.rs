@@ -249,7 +249,7 @@ impl Takeover {
         if revision == 0 {
             let cause = format!("no replica of {} tells its revision", group_title(group));
             if !self.is_forced {
-                let message = format!("{cause}: start or upgrade its nodes, or add --force");
+                let message = format!("{cause}: start its nodes, or add --force");
                 return Err(directory.refused(message));
             }
             let advice = "the bump must exceed the number of writes since the snapshot";

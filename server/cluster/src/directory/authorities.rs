@@ -8,7 +8,6 @@ use multiraft_proto::cluster::{GroupRecord, TenantAuthority};
 use tonic::Status;
 
 use super::Directory;
-use crate::list;
 use crate::record::label;
 
 /// The maximum number of CAs of one tenant. Every node keeps the keys of all tenants in memory.
@@ -37,13 +36,6 @@ impl Directory {
             ));
         }
         let refuse = |why: String| Err(Status::failed_precondition(why));
-        let older_nodes = self.catalog.nodes_on_older_release();
-        if !older_nodes.is_empty() {
-            return refuse(format!(
-                "the nodes {} know no authorities of tenants: upgrade or retire them",
-                list(&older_nodes)
-            ));
-        }
         // Each generation gets only one key. Otherwise: 1. two commands create a key for the same generation; 2. both issue
         // credentials; 3. the credentials from the first command are rejected.
         if policy.credential_generation.checked_add(1) != Some(new.generation) {

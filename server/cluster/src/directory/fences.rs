@@ -55,7 +55,7 @@ impl Directory {
     /// Returns the change from `old` to `new`.
     ///
     /// The new record gets a pending fence if the group is renamed, deleted, undeleted or sealed, or if an earlier fence is still
-    /// pending. It gets none if the change is forced, or if some node is too old for fences.
+    /// pending. It gets none if the change is forced.
     pub(super) fn change_with_fence(
         &self,
         old: &GroupRecord,
@@ -65,9 +65,7 @@ impl Directory {
         let changes_name_or_seal = (&old.name, is_live(old), is_sealed(old))
             != (&new.name, is_live(&new), is_sealed(&new));
         let needs_fence = changes_name_or_seal || old.pending.is_some();
-        // A node on an older release cannot apply a fence entry.
-        let has_older_release = !self.catalog.nodes_on_older_release().is_empty();
-        if !needs_fence || has_older_release {
+        if !needs_fence {
             return Ok(Change::of_group(old, without_pending_fence(new)));
         }
         if fencing == Fencing::Forced {

@@ -128,9 +128,7 @@ impl Directory {
             .copied()
             .filter(|node| !is_recorded_member(record, *node) && !record.outcasts.contains(node))
             .collect();
-        // A node on an older release cannot apply a fence entry, so its replica would stop there.
-        let has_older_release = !self.catalog.nodes_on_older_release().is_empty();
-        if rival_nodes.is_empty() || !refers_to_record(record, sighting) || has_older_release {
+        if rival_nodes.is_empty() || !refers_to_record(record, sighting) {
             return None;
         }
         let new_rival = Rival {

@@ -57,7 +57,6 @@ pub(crate) fn add_to_planner(
 
 /// Copies into a node's record what the node has reported about itself.
 fn copy_reported_fields(record: &mut NodeRecord, reported: &NodeRecord) {
-    record.records_version = reported.records_version;
     record.zone.clone_from(&reported.zone);
     // A node reports no address if it listens on all interfaces and advertises none. The recorded address then stays.
     if address(&reported.raft_address).is_some() {

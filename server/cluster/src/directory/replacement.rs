@@ -23,7 +23,7 @@ use super::Directory;
 use super::fences::Fencing;
 use super::groups::{allocate_group_id, to_tombstone};
 use crate::record::{is_sealed, label};
-use crate::{Change, is_live, list};
+use crate::{Change, is_live};
 
 fn import_name(id: u32) -> String {
     format!("restoring-{id}")
@@ -76,7 +76,6 @@ impl Directory {
     /// successor seals the old group. An id of 0 means that the field is not set.
     pub(crate) fn replace_group(&self, request: &ReplaceGroupRequest) -> Result<Change, Status> {
         let old = self.find_ordinary_group(&request.group_id.to_string())?;
-        self.check_all_nodes_support("replace")?;
         let fencing = Fencing::from_force_flag(request.is_forced);
         let is_repeated = request.successor != 0 && old.successor == request.successor;
         // The first arms refuse or skip a request of either kind. The last two arms carry it out.
@@ -117,18 +116,6 @@ impl Directory {
             ));
         }
         Ok(())
-    }
-
-    /// Fails if a node runs a release that does not support this operation.
-    pub(super) fn check_all_nodes_support(&self, operation: &str) -> Result<(), Status> {
-        let older = self.catalog.nodes_on_older_release();
-        if older.is_empty() {
-            return Ok(());
-        }
-        refuse(format!(
-            "the nodes {} cannot {operation} a group: upgrade or retire them",
-            list(&older)
-        ))
     }
 
     /// Creates the record of an import for `old`. Unless the replacement is forced, `old` needs a quorum to commit its fence later.

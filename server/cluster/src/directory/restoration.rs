@@ -50,7 +50,6 @@ impl Directory {
     /// Performs one of the two steps of a restore. A request with an importer (the node that receives the data) creates the
     /// import's record. A request with an import's id gives that group to the tenant.
     pub(crate) fn restore_group(&self, request: &RestoreGroupRequest) -> Result<Change, Status> {
-        self.check_all_nodes_support("restore")?;
         let mut wanted = GroupRecord {
             group_id: 0,
             state: State::Active.into(),

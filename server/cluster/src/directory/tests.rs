@@ -17,7 +17,6 @@ use multiraft_proto::cluster::{
 use tonic::Code;
 
 use super::*;
-use crate::internal::RECORDS_VERSION;
 use crate::internal::seats::{Unhealed, check_healed};
 use crate::{FIRST_GROUP_ID, founding, is_directory};
 
@@ -82,7 +81,7 @@ fn a_name_is_used_again_and_an_id_is_not() {
 }
 
 #[test]
-fn an_authority_needs_new_nodes_a_valid_key_and_room() {
+fn an_authority_needs_a_valid_key_and_room() {
     let request = |generation, key_bytes| UpdateGroupRequest {
         group: "t0".to_owned(),
         authority: Some(TenantAuthority {
@@ -91,16 +90,14 @@ fn an_authority_needs_new_nodes_a_valid_key_and_room() {
         }),
         ..UpdateGroupRequest::default()
     };
-    let (mut older, mut directory) = (directory(), cluster(3, 1));
-    create(&mut older, &["t0".to_owned()]).unwrap();
+    let mut directory = cluster(3, 1);
     for generation in (1..=8).chain([8]) {
         update(&mut directory, "t0", request(generation, 65));
     }
-    for (directory, request, words) in [
-        (&older, request(1, 65), "upgrade"),
-        (&directory, request(9, 0), "P-256"),
-        (&directory, request(10, 65), "not the next"),
-        (&directory, request(9, 65), "--revoke-older"),
+    for (request, words) in [
+        (request(9, 0), "P-256"),
+        (request(10, 65), "not the next"),
+        (request(9, 65), "--revoke-older"),
     ] {
         let refusal = directory.update_group(&request).unwrap_err();
         assert!(refusal.message().contains(words), "{refusal}");
@@ -133,7 +130,6 @@ fn a_copy_takes_only_records_that_leave_no_gap() {
 /// Nodes in three zones that are up, with groups. A node is dead after a minute.
 fn cluster(nodes: u32, groups: u32) -> Directory {
     let zoned = |id| NodeRecord {
-        records_version: RECORDS_VERSION,
         zone: format!("zone-{}", id % 3),
         ..node(id, 7)
     };

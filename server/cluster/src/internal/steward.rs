@@ -515,9 +515,7 @@ impl Steward<'_> {
     /// Returns the command that makes a group's log agree with its record, if one is needed. The command sets the group's name, and
     /// whether the group is sealed. A group that loses a name ends the client streams that were opened under that name.
     ///
-    /// The command is one of two kinds:
-    /// - Normally it is a fence. A fence needs no current catalog, because the group refuses an outdated fence.
-    /// - It is a plain rename if some node runs an older release, which cannot apply fences, and the group has never needed a fence.
+    /// The command is a fence. It needs no current catalog, because the group refuses an outdated fence.
     fn fence_command(&self, record: &GroupRecord) -> Option<Bytes> {
         let logged = self.replicas.logged(GroupId(record.group_id));
         let wanted = self.wanted_fence(record);
@@ -525,20 +523,8 @@ impl Steward<'_> {
         let name = if wanted.is_sealed { "" } else { &record.name };
         let is_logged =
             logged.name == name && logged.fence.unwrap_or_default().is_sealed == wanted.is_sealed;
-        if is_logged && record.pending.is_none() {
-            None
-        } else if logged.fence.is_some()
-            || record.pending.is_some()
-            || self.catalog.nodes_on_older_release().is_empty()
-        {
-            fence::is_newer(wanted, logged.fence).then(|| fence::encode(wanted, name))
-        } else if self.is_catalog_current && logged.name != name {
-            // The plain rename carries no revision, so it needs a current catalog.
-            let (name, replaces) = (name.to_owned(), logged.name);
-            encode_command(Request::Name(GroupName { name, replaces })).ok()
-        } else {
-            None
-        }
+        let is_needed = !is_logged || record.pending.is_some();
+        (is_needed && fence::is_newer(wanted, logged.fence)).then(|| fence::encode(wanted, name))
     }
 
     pub(super) fn address_of(&self, node: NodeId) -> Option<PeerAddress> {

@@ -9,7 +9,6 @@ use multiraft_proto::admin::NodeCondition;
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{ClusterRecord, NodeRecord, Records, ReportRequest, ReportResponse};
 use multiraft_server_cluster::Catalog;
-use multiraft_server_cluster::internal::RECORDS_VERSION;
 use multiraft_server_cluster::internal::follow::{self, Contact, GroupUpdate};
 use multiraft_server_cluster::internal::seats::SEAT_STRIDE;
 use multiraft_server_cluster::internal::steward::{
@@ -52,7 +51,6 @@ pub fn own_record(id: NodeId) -> NodeRecord {
         node_id: id.get(),
         incarnation: INCARNATION,
         raft_address: format!("node-{}:1", id.get() % SEAT_STRIDE),
-        records_version: RECORDS_VERSION,
         ..NodeRecord::default()
     }
 }

@@ -71,9 +71,6 @@ pub struct LeaseTime {
     pub term: Term,
     /// A lower bound for the remaining time. The bound is valid only if this node is the leader of `term`.
     pub remaining: Duration,
-    /// The TTL minus the time since this node applied the last renewal, including any periods without a leader. A leader that
-    /// runs an older release counts those periods too, so this is the estimate under such a leader.
-    pub remaining_without_pauses: Duration,
 }
 
 /// The expiries and the lease checkpoint that are due in a group that this node leads.
@@ -99,7 +96,6 @@ impl KvMachine {
         Some(LeaseTime {
             term: group.state.term,
             remaining: lease.map_or(Duration::ZERO, |lease| group.leases.remaining(lease)),
-            remaining_without_pauses: lease.map_or(Duration::ZERO, Lease::remaining_without_pauses),
         })
     }
 

@@ -17,8 +17,6 @@ use crate::console::Console;
 
 /// Helpers for reading an `OverviewResponse`.
 pub mod merge {
-    #[doc(hidden)]
-    pub use crate::console::merge::durable_entries;
     pub use crate::console::merge::{is_directory, unpack};
 }
 

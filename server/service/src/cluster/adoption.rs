@@ -197,7 +197,7 @@ impl Agent {
         let mut description = described.map_err(|status| match status.code() {
             tonic::Code::FailedPrecondition => Status::failed_precondition(status.message()),
             _ => refused(format!(
-                "node {node} at {address} does not answer, or has an older version: start or upgrade it, or remove it from its groups"
+                "node {node} at {address} does not answer: start it, or remove it from its groups"
             )),
         })?;
         description.node = description

@@ -48,10 +48,9 @@ pub(crate) const STREAM_WINDOW_BYTES: u32 = 64 << 10;
 /// The receive window of one stream on [`Lane::Calls`].
 pub(crate) const CALL_WINDOW_BYTES: u32 = 256 << 10;
 
-/// The largest request head (the HTTP headers) that peers of every release accept through a tunnel.
-pub(crate) const USUAL_HEAD_BYTES: usize = 16 << 10;
-/// The largest head on [`Lane::LargeHeads`]. It fits a client's headers and the 64 KiB of certificates that TLS allows.
-pub(crate) const LARGE_HEAD_BYTES: u32 = 128 << 10;
+/// The largest request head (the HTTP headers) of a forwarded call. It fits a client's headers and the 64 KiB of certificates that TLS
+/// allows.
+pub(crate) const MAX_HEAD_BYTES: u32 = 128 << 10;
 
 /// The kind of traffic on a connection. Each lane has its own connection, so none blocks another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,9 +59,6 @@ pub(crate) enum Lane {
     Calls,
     /// Forwarded streams.
     Streams,
-    /// Forwarded calls and streams whose head exceeds [`USUAL_HEAD_BYTES`].
-    /// A peer of an earlier release may close the connection on such a head.
-    LargeHeads,
     /// The nodes' own calls, such as reports to the directory's leader.
     Control,
 }
@@ -308,7 +304,7 @@ impl Links {
             .max_local_error_reset_streams(None);
         let stream_window = match lane {
             Lane::Calls => CALL_WINDOW_BYTES,
-            Lane::Streams | Lane::LargeHeads => STREAM_WINDOW_BYTES,
+            Lane::Streams => STREAM_WINDOW_BYTES,
             Lane::Control => {
                 builder
                     .keep_alive_interval(PING_INTERVAL)

@@ -38,7 +38,6 @@ use multiraft_proto::cluster::{
     ClusterRecord, NodeRecord, Outcome, Records, SubmitRequest, SurveyRequest, SurveyResponse,
 };
 use multiraft_server_client::NOT_ENROLLED;
-use multiraft_server_cluster::internal::RECORDS_VERSION;
 use multiraft_server_cluster::internal::follow::{CONTACT_LIFETIME, GroupUpdate};
 use multiraft_server_cluster::internal::leading::{divergent_histories_error, no_leader};
 use multiraft_server_cluster::{address, position};
@@ -189,7 +188,6 @@ impl Agent {
             raft_address: dialable(&about.raft_address),
             api_address: about.api_address.clone(),
             zone: self.node.gate.config().zone.clone(),
-            records_version: RECORDS_VERSION,
             ..NodeRecord::default()
         }
     }

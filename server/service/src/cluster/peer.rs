@@ -127,11 +127,7 @@ impl Peer for Agent {
 
     async fn submit(&self, request: Request<SubmitRequest>) -> Result<Response<Outcome>, Status> {
         let order = request.into_inner().order;
-        let order = order.ok_or_else(|| {
-            Status::unimplemented(
-                "the directory's leader has an older version, which does not know this request",
-            )
-        })?;
+        let order = order.ok_or_else(|| Status::invalid_argument("the request has no order"))?;
         let leader = self.leader().ok_or_else(no_leader)?;
         leader.execute(order).await.map(Response::new)
     }

@@ -39,7 +39,7 @@ pub(super) fn pack(groups: &[(u32, Health)]) -> GroupMap {
     }
 }
 
-/// Decodes the output of `pack` into group ids and their health. A health value that only a newer version knows counts as degraded.
+/// Decodes the output of `pack` into group ids and their health. An unknown health value counts as degraded.
 pub fn unpack(map: &GroupMap) -> impl Iterator<Item = (u32, Health)> {
     let (runs, _incomplete_run) = map.runs.as_chunks();
     let ids = runs
@@ -48,17 +48,6 @@ pub fn unpack(map: &GroupMap) -> impl Iterator<Item = (u32, Health)> {
     ids.zip(map.states.bytes().map(|digit| {
         Health::try_from(i32::from(digit.wrapping_sub(b'0'))).unwrap_or(Health::Degraded)
     }))
-}
-
-/// Returns a node's samples of how many log entries per second became durable. A node of an older release reports only the rate of
-/// committed entries (`entries`), which is a close estimate.
-#[doc(hidden)]
-pub fn durable_entries(series: &Series) -> &[f32] {
-    if series.durable_entries.is_empty() {
-        &series.entries
-    } else {
-        &series.durable_entries
-    }
 }
 
 /// Builds the overview on node `node_id`, from the `reports` of all nodes by node id.
@@ -201,14 +190,13 @@ fn merge_activity<'a>(nodes: impl Iterator<Item = &'a Activity>) -> Activity {
                 (&mut cluster_series.gets, &node_series.gets),
                 (&mut cluster_series.entries, &node_series.entries),
                 (&mut cluster_series.syncs, &node_series.syncs),
+                (
+                    &mut cluster_series.durable_entries,
+                    &node_series.durable_entries,
+                ),
             ] {
                 combine(cluster_samples, node_samples, std::ops::Add::add);
             }
-            combine(
-                &mut cluster_series.durable_entries,
-                durable_entries(node_series),
-                std::ops::Add::add,
-            );
             combine(&mut cluster_series.p50, &node_series.p50, f32::max);
             combine(&mut cluster_series.p99, &node_series.p99, f32::max);
         }
@@ -315,8 +303,8 @@ mod tests {
     }
 
     #[test]
-    fn committed_entries_count_as_durable_for_a_node_of_an_older_release() {
-        let nodes = [vec![8.0], vec![]].map(|durable_entries| Activity {
+    fn the_rates_of_entries_are_summed_over_the_nodes() {
+        let nodes = [vec![8.0], vec![4.0]].map(|durable_entries| Activity {
             series: Some(Series {
                 entries: vec![5.0],
                 durable_entries,
@@ -325,6 +313,6 @@ mod tests {
             ..Activity::default()
         });
         let sum = merge_activity(nodes.iter()).series.unwrap_or_default();
-        assert_eq!((sum.entries, sum.durable_entries), (vec![10.0], vec![13.0]));
+        assert_eq!((sum.entries, sum.durable_entries), (vec![10.0], vec![12.0]));
     }
 }

@@ -379,8 +379,7 @@ impl Console {
         Arc::clone(&cached.view)
     }
 
-    /// Returns the conflicts among the nodes that respond. A node of an older version is left out, because it does not know
-    /// the request.
+    /// Returns the conflicts among the nodes that respond.
     ///
     /// With a directory, only diverged histories of existing groups are returned. The directory assigns the names, and reports
     /// duplicate names itself.

@@ -103,9 +103,9 @@ impl Reporter {
     }
 
     async fn try_respond(&self, from: NodeId, subject: Option<About>) -> Result<Report, Status> {
-        let unknown = || Status::unimplemented("its version does not know the question");
+        let malformed = || Status::invalid_argument("the question is malformed");
         let mut report = Report::default();
-        match subject.ok_or_else(unknown)? {
+        match subject.ok_or_else(malformed)? {
             About::Overview(_) => report = self.report.get(CACHE_TIME, self.overview()).await,
             About::Group(request) => report.replica = self.replica(from, &request.group).await?,
             About::Upkeep(request) => report.outcome = self.upkeep(from, request.action).await?,

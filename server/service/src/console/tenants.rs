@@ -198,16 +198,9 @@ mod tests {
         let reports = [(1, 7), (2, 7), (3, 8)]
             .map(|(node, group)| report(node, &[(group, Health::Quota)]))
             .into();
-        // A node of an older version does not know the request for usage, and responds with a `Report` that has an error.
-        let of_older_version = Report {
-            error: "unknown".to_owned(),
-            ..Report::default()
-        };
-        let of_older_version =
-            Usage::decode(&of_older_version.encode_to_vec()[..]).expect("it decodes");
         let table = Table::merge(
             &reports,
-            vec![usage("orders", 100), usage("", 90), of_older_version],
+            vec![usage("orders", 100), usage("", 90), Usage::default()],
             None,
         );
         assert_eq!(

@@ -74,8 +74,7 @@ const LAST_RESORT: &str = "multiraft-leaderless";
 /// A response header that accompanies [`LAST_RESORT`] if the member's disk hangs or is full ([`Fitness::Sick`]). Without this
 /// header, the member only waits for a leader or is catching up ([`Fitness::Waiting`]).
 const SICK: &str = "multiraft-sick";
-/// A response header that accompanies [`SICK`] if the member is the leader and its disk is full ([`Fitness::FullLeader`]). Earlier
-/// releases ignore this header, and treat the member as [`Fitness::Sick`].
+/// A response header that accompanies [`SICK`] if the member is the leader and its disk is full ([`Fitness::FullLeader`]).
 const LEADS: &str = "multiraft-leads";
 /// How long a call waits for the local replica to catch up after its start (its *replay*), before the call is forwarded. Most replays
 /// take one round trip.

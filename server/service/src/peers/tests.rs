@@ -1,4 +1,4 @@
-//! The bytes that released nodes send and expect.
+//! The bytes of the inquiries between nodes. A change of them needs a new version of the peer protocol.
 
 use multiraft_proto::cluster::{JoinQuestion, NodeRecord};
 use multiraft_proto::console::{
@@ -11,7 +11,7 @@ use multiraft_proto::peer::{
 use super::*;
 
 #[test]
-fn released_requests_reach_their_handlers() {
+fn requests_reach_their_handlers() {
     let request = PeerRequest {
         directory: true,
         leases: vec![LeaseRequest {
@@ -56,7 +56,7 @@ fn unknown_and_malformed_requests_get_an_error_report() {
 }
 
 #[test]
-fn responses_have_their_released_bytes() {
+fn responses_have_fixed_bytes() {
     let response = PeerResponse {
         directory: vec![Entry {
             node: 1,

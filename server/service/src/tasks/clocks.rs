@@ -33,7 +33,7 @@ const MAX_READING_AGE: Duration = Duration::from_secs(600);
 struct Peer {
     requested_at: Option<Instant>,
     has_responded: bool,
-    /// The last reading of the peer's clock. A peer of an earlier release gives none.
+    /// The last reading of the peer's clock.
     reading: Option<Reading>,
 }
 

@@ -98,7 +98,7 @@ impl Object {
     fn write_field(&mut self, out: &mut String) -> Option<Written> {
         let (number, wire) = decode_key(&mut self.rest).ok()?;
         let Some(field) = self.descriptor.get_field(number) else {
-            // Skip an unknown field. It comes from a newer node that has served a forwarded call.
+            // An unknown field is skipped, as in any protobuf decoder.
             skip_field(wire, number, &mut self.rest, DecodeContext::default()).ok()?;
             return Some(Written::Whole);
         };

@@ -18,7 +18,7 @@ use multiraft_proto::console::{
     Activity, Health, Node, OverviewRequest, OverviewResponse, Problem,
 };
 use multiraft_server_client::{Client, Error, Options};
-use multiraft_server_service::api::console::merge::{durable_entries, is_directory, unpack};
+use multiraft_server_service::api::console::merge::{is_directory, unpack};
 use owo_colors::{AnsiColors, OwoColorize, Stream};
 
 pub(super) use self::check::check;
@@ -379,7 +379,8 @@ fn chart_line(name: &str, values: &[f32], width: usize) -> String {
 /// Returns a bar chart for each metric, the busiest groups, and the latest events.
 fn activity(activity: &Activity, width: usize) -> Vec<String> {
     let series = activity.series.clone().unwrap_or_default();
-    let entries_per_fsync = durable_entries(&series)
+    let entries_per_fsync = series
+        .durable_entries
         .iter()
         .zip(&series.syncs)
         .map(|(entries, syncs)| if *syncs > 0.0 { entries / syncs } else { 0.0 })

@@ -202,27 +202,21 @@ fn a_replica_goes_only_for_a_reason_and_after_its_time() {
 }
 
 #[test]
-fn a_name_is_logged_by_a_fence_or_from_a_current_copy() {
-    let (mut older, mut newer) = (directory(), cluster(3, 1));
-    create(&mut older, &["t0".to_owned()]).unwrap();
+fn a_new_name_is_logged_even_from_a_stale_copy() {
+    let mut directory = cluster(3, 1);
     let replica = Replica {
         leads: true,
         ..Replica::default()
     };
-    for (directory, has_fences) in [(&mut older, false), (&mut newer, true)] {
-        for case @ (name, is_catalog_current, want) in [
-            ("t0", false, false),
-            ("t0", true, false),
-            ("new", false, has_fences),
-            ("new", true, true),
-        ] {
-            edit(directory, GROUP.0, |it| it.name = name.to_owned());
-            let proposes = matches!(
-                replica.lead(directory, is_catalog_current),
-                Action::Propose(_)
-            );
-            assert_eq!(proposes, want, "{has_fences} {case:?}");
-        }
+    for case @ (name, is_catalog_current, want) in [
+        ("t0", false, false),
+        ("t0", true, false),
+        ("new", false, true),
+        ("new", true, true),
+    ] {
+        edit(&mut directory, GROUP.0, |it| it.name = name.to_owned());
+        let action = replica.lead(&directory, is_catalog_current);
+        assert_eq!(matches!(action, Action::Propose(_)), want, "{case:?}");
     }
 }
 

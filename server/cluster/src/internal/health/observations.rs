@@ -89,7 +89,7 @@ pub struct RecordedVoters {
 #[derive(Debug, Clone)]
 pub enum Input {
     /// A peer has responded to a health check, or to a probe (a minimal request that tests the network path). The `PeerHealth` is
-    /// `None` for a probe, and for a peer of an older release.
+    /// `None` for a probe.
     Responded(NodeId, Option<PeerHealth>),
     /// A health check or probe of this peer has failed.
     NoResponse(NodeId),

@@ -98,17 +98,7 @@ struct Failure {
 struct Response {
     /// The time at which this node sent the check.
     sent_at: Duration,
-    /// `None` if the peer runs an older release.
-    health: Option<PeerHealth>,
-}
-
-impl Response {
-    /// Whether the peer knows the leader of any group, or runs an older release that does not report this.
-    fn may_know_leader(&self) -> bool {
-        self.health
-            .as_ref()
-            .is_none_or(|health| health.knows_leader)
-    }
+    health: PeerHealth,
 }
 
 impl Peers {
@@ -118,7 +108,10 @@ impl Peers {
             CheckKind::Health => {
                 *peer = Peer {
                     next_request_at: peer.next_request_at,
-                    response: Some(Response { sent_at, health }),
+                    response: Some(Response {
+                        sent_at,
+                        health: health.unwrap_or_default(),
+                    }),
                     ..Peer::default()
                 };
             }
@@ -191,7 +184,7 @@ impl Peers {
         if !self.lossy().is_empty() {
             // This node is not isolated if one peer passes its health check and knows a leader. All peers are checked until such a
             // peer is found, and then only that peer is added.
-            let Some((working_peer, _)) = self.responses().find(|(_, it)| it.may_know_leader())
+            let Some((working_peer, _)) = self.responses().find(|(_, it)| it.health.knows_leader)
             else {
                 return self.check_all(context, actions);
             };
@@ -221,8 +214,7 @@ impl Peers {
 
     /// Returns the peers that respond, and whose disks are healthy.
     pub fn healthy(&self) -> BTreeSet<NodeId> {
-        let is_healthy =
-            |response: &Response| response.health.as_ref().is_none_or(|it| !it.is_sick);
+        let is_healthy = |response: &Response| !response.health.is_sick;
         self.select_peers(|peer| peer.response.as_ref().is_some_and(is_healthy))
     }
 
@@ -253,7 +245,7 @@ impl Peers {
         2 * self.responses().count() < self.by_node.len()
             && !self
                 .responses()
-                .any(|(_, response)| response.may_know_leader())
+                .any(|(_, response)| response.health.knows_leader)
     }
 
     /// Whether another member has reported a leader of the group, in response to a check that was sent at or after `at`.
@@ -262,7 +254,7 @@ impl Peers {
     pub fn any_knows_leader(&self, group: GroupId, members: &Configuration, at: Duration) -> bool {
         self.responses()
             .filter(|(node, response)| members.contains(*node) && response.sent_at >= at)
-            .filter_map(|(_, response)| response.health.as_ref())
+            .map(|(_, response)| &response.health)
             .any(|health| health.knows_leader && health.leaderless.binary_search(&group.0).is_err())
     }
 
@@ -286,14 +278,13 @@ mod tests {
     /// - `L`: the node knows the leader of group 7.
     /// - `o`: it knows only the leaders of other groups.
     /// - `-`: it knows no leader.
-    /// - `?`: it runs an older release, which reports no health.
     /// - `.`: it does not respond.
     fn peers_after_check(kinds: &str) -> Peers {
         let mut peers = Peers::default();
         let nodes = (2..9).filter_map(NodeId::new).take(kinds.len()).collect();
         peers.send_requests(Duration::ZERO, &nodes, &mut Vec::new());
         for (node, kind) in nodes.into_iter().zip(kinds.chars()) {
-            let health = (kind != '?').then(|| PeerHealth {
+            let health = Some(PeerHealth {
                 is_sick: false,
                 knows_leader: kind != '-',
                 leaderless: if kind == 'L' { vec![3] } else { vec![3, 7] },
@@ -312,12 +303,7 @@ mod tests {
             voters: (1..=3).filter_map(NodeId::new).collect(),
             ..Configuration::default()
         };
-        for (kinds, age, want) in [
-            ("oL", 0, true),
-            ("oL", 1, false),
-            ("o-L", 0, false),
-            ("?", 0, false),
-        ] {
+        for (kinds, age, want) in [("oL", 0, true), ("oL", 1, false), ("o-L", 0, false)] {
             let found = peers_after_check(kinds).any_knows_leader(
                 GroupId(7),
                 &members,
@@ -335,7 +321,6 @@ mod tests {
             ("-.", false),
             ("-...", true),
             ("o...", false),
-            ("?...", false),
             ("--..", false),
         ] {
             assert_eq!(

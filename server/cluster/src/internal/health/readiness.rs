@@ -283,7 +283,7 @@ impl fmt::Display for Unready {
             Self::CatchingUp => f.write_str("CATCHING_UP"),
             Self::NotAdmitted(group) => writeln!(
                 f,
-                "NOT_ADMITTED: no leader of group {group} has admitted this replica: check that the other members run this release, \
+                "NOT_ADMITTED: no leader of group {group} has admitted this replica: check that the other members run the same version, \
                  that no other process has this node's id, and that no directory has bound the id to a former disk"
             ),
         }

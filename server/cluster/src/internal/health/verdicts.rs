@@ -252,7 +252,7 @@ impl Verdicts {
         let leads = replica.leader == Some(self.node);
         // A nearly full node normally forwards its calls. The exception is the leader of a group in which every quorum includes a full
         // disk. Such a group must refuse puts, so the leader serves the calls itself. Another member might still accept a put: it
-        // learns of the shortage a moment later, or never if it runs an older release.
+        // learns of the shortage a moment later.
         if obstacle == Obstacle::NearlyFull
             && leads
             && replica.standing == Standing::Current

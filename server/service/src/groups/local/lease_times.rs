@@ -27,11 +27,8 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(5);
 /// The pause before a request without a response is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A request, and the sender for its response. The receiver sees one of three outcomes:
-/// - `Some(response)`: the peer has responded.
-/// - `None`: the peer's version does not know the request.
-/// - A closed channel: the inquiry has failed.
-type QueuedRequest = (LeaseRequest, oneshot::Sender<Option<LeaseResponse>>);
+/// A request, and the sender for its response. The channel closes if the inquiry fails.
+type QueuedRequest = (LeaseRequest, oneshot::Sender<LeaseResponse>);
 
 /// The queued requests for each node. A node has an entry for as long as a task sends its requests.
 #[derive(Default)]
@@ -73,9 +70,8 @@ impl Batches {
             if let Some(address) = transport.peers().get(&node)
                 && let Ok(response) = inquire(&transport, node, address, &request).await
             {
-                let mut responses = response.leases.into_iter();
-                for (_, sender) in batch {
-                    sender.send(responses.next()).ok();
+                for ((_, sender), response) in batch.into_iter().zip(response.leases) {
+                    sender.send(response).ok();
                 }
             }
             tokio::time::sleep(BATCH_INTERVAL).await;
@@ -115,21 +111,11 @@ impl HostBackend {
         }
         let requested_at = Instant::now();
         let (sender, receiver) = oneshot::channel();
-        let request = LeaseRequest {
-            group: group.0,
-            needed: needed.0,
-            id,
-        };
+        let (GroupId(group), Index(needed)) = (group, needed);
+        let request = LeaseRequest { group, needed, id };
         self.lease_batches
             .push(&self.transport, leader, (request, sender));
-        let response_if_supported = receiver.await.ok()?;
-        let Some(response) = response_if_supported else {
-            // The leader runs an older version that does not know the request. This replica therefore estimates the time itself.
-            // The current version pauses a lease's countdown while the group has no leader. An older leader does not, so the estimate
-            // ignores those pauses too.
-            let time = self.machine().lease_time_now(group, needed, id)?;
-            return Some(time.remaining_without_pauses);
-        };
+        let response = receiver.await.ok()?;
         // The response has no time if, for example, the peer no longer leads or has not applied `needed` yet.
         let remaining = Duration::from_millis(response.remaining_millis?);
         Some(remaining.saturating_sub(requested_at.elapsed()))

@@ -59,7 +59,7 @@ pub(in crate::net) fn tunnel_builder() -> Builder<TokioExecutor> {
     builder
         .http2()
         // The limit also applies to the encoded headers, and HPACK's Huffman code takes up to 30 bits for one byte.
-        .max_header_list_size(4 * crate::cluster::links::LARGE_HEAD_BYTES)
+        .max_header_list_size(4 * crate::cluster::links::MAX_HEAD_BYTES)
         .initial_connection_window_size(u32::MAX >> 1)
         .initial_stream_window_size(2 * crate::cluster::links::STREAM_WINDOW_BYTES)
         .max_local_error_reset_streams(None);

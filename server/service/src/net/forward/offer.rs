@@ -14,7 +14,7 @@ use std::time::Instant;
 
 use axum::body::Body;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, Request, Response};
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::NodeId;
 use multiraft_server_client::GroupRef;
@@ -26,7 +26,7 @@ use super::{
     Credentials, DECLINED, Forwarder, LAST_RESORT, LEADS, ROUTE_TIMEOUT, Route, SICK, envelope,
 };
 use crate::admission::connection::OpenCall;
-use crate::cluster::links::{CallFailure, LARGE_HEAD_BYTES, Lane, USUAL_HEAD_BYTES};
+use crate::cluster::links::{CallFailure, Lane, MAX_HEAD_BYTES};
 use crate::error::{BackendError, ELSEWHERE};
 use crate::groups::gate::NEEDS_LEADER;
 use crate::groups::local::health::attempts::Attempt;
@@ -185,18 +185,16 @@ impl<'a> Offer<'a> {
     }
 
     /// Counts a request head against its client's memory budget, and chooses its `Lane`. Nodes use separate connections (lanes)
-    /// for unary calls, for streams, and for calls with large headers.
+    /// for unary calls and for streams.
     fn reserve_head_and_choose_lane(&self, head: &Parts) -> Result<Lane, Status> {
         let bytes = envelope::head_bytes(head);
-        if bytes > LARGE_HEAD_BYTES as usize {
+        if bytes > MAX_HEAD_BYTES as usize {
             Err(Status::resource_exhausted(format!(
-                "multiraft: the call's headers and certificates have {bytes} bytes, and at most {LARGE_HEAD_BYTES} are forwarded: \
+                "multiraft: the call's headers and certificates have {bytes} bytes, and at most {MAX_HEAD_BYTES} are forwarded: \
                  shorten the certificate chain"
             )))
         } else if !self.open_call.try_reserve_if_large(bytes) {
             Err(BackendError::Busy.into())
-        } else if bytes > USUAL_HEAD_BYTES {
-            Ok(Lane::LargeHeads)
         } else if self.is_stream() {
             Ok(Lane::Streams)
         } else {
@@ -242,9 +240,6 @@ impl<'a> Offer<'a> {
             Err(CallFailure::Overdue) => return Ok(MemberReply::Overdue),
             Err(CallFailure::Lost) => return Err(BackendError::Timeout),
         };
-        if response.status() == StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE {
-            return Ok(MemberReply::Declined(Fitness::Unable)); // a member of an earlier release has a lower limit
-        }
         if let Some(fitness) = declined_fitness(response.headers(), self.method) {
             return Ok(MemberReply::Declined(fitness));
         }
