@@ -3,8 +3,6 @@
 //!
 //! The *survivors* are the members that remain. The *chosen survivor* is the one with data and the most complete log. It executes
 //! the recovery, and leads the group afterwards.
-//!
-//! In the API's roles, a `Member` is a voter, an `Observer` is a learner, and a `Witness` votes but stores no data.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +11,6 @@ use multiraft_proto::admin::group_status::Role;
 use multiraft_proto::admin::{
     GroupStatus, RecoverQuorumRequest, RecoverQuorumResponse, StatusResponse,
 };
-use multiraft_proto::node::member_config::Role as MemberRole;
 
 use crate::{Client, Error, GroupRef, Options, Survey};
 
@@ -130,31 +127,6 @@ fn has_data(replica: &GroupStatus) -> bool {
     )
 }
 
-/// Returns the id of a rival of the chosen survivor, which is at index `best`. A rival is a survivor that knows a different
-/// membership, and could win an election under that membership without the chosen survivor's vote.
-///
-/// Such a rival makes the recovery unsafe. A chosen survivor that runs release 0.4.0 or earlier becomes leader without an election, so
-/// both nodes would commit entries at the same indexes.
-fn electable_rival(survivors: &[(u32, &GroupStatus)], best: usize) -> Option<u32> {
-    let (chosen, chosen_replica) = survivors[best];
-    let others = || survivors.iter().filter(|(node, _)| *node != chosen);
-    let can_win = |node: u32, candidate: &GroupStatus| {
-        let members = candidate.members.iter();
-        let voters: BTreeSet<u32> = members
-            .filter(|member| matches!(member.role(), MemberRole::Member | MemberRole::Witness))
-            .map(|member| member.node_id)
-            .collect();
-        // A voter grants its vote if the candidate's log is at least as up to date as its own. The candidate counts itself.
-        let supporters = others().filter(|(id, voter)| {
-            voters.contains(id) && last_entry(voter) <= last_entry(candidate)
-        });
-        has_data(candidate) && voters.contains(&node) && 2 * supporters.count() > voters.len()
-    };
-    others()
-        .filter(|(_, other)| other.membership_index != chosen_replica.membership_index)
-        .find_map(|&(node, other)| can_win(node, other).then_some(node))
-}
-
 impl Plan {
     /// Makes the plan, or returns a message that explains why a recovery is refused.
     fn new(
@@ -224,13 +196,6 @@ impl Plan {
                 "node {witness} has entry {} of term {}, which no survivor with data has: leave node {witness} out of \
                  --survivors, and add it again when the group has a leader",
                 ahead.last_index, ahead.last_term
-            ));
-        }
-        if let Some(node) = electable_rival(&survivor_replicas, best) {
-            return Err(format!(
-                "node {node} can still be elected, because it knows another membership of group {group} than node {}: \
-                 check that the survivors reach each other, and try again. If this lasts, stop node {node} and treat it as lost",
-                survivor_replicas[best].0
             ));
         }
         let members = chosen.members.iter().map(|member| member.node_id);
@@ -356,55 +321,6 @@ mod tests {
         assert!(text.contains("leave node 2 out of --survivors"), "{text}");
         let plan = Plan::new(7, &survivors(&[1]), &two).unwrap();
         assert_eq!(plan.lost, [2, 3, 4, 5]);
-    }
-
-    /// Plans a recovery in which survivor 3 has the most complete log, and survivors 1 and 2 still have a former membership.
-    ///
-    /// `roles` are the roles of nodes 1 to 3 in that membership. `last_indexes` are the last log indexes of nodes 1 and 2.
-    fn with_former_membership(
-        roles: [MemberRole; 3],
-        last_indexes: [u64; 2],
-    ) -> Result<Plan, String> {
-        let mut statuses = [(1, last_indexes[0]), (2, last_indexes[1]), (3, 10)]
-            .map(|(node, last)| status(node, Role::Follower, (3, last), 0));
-        statuses[2].groups[0].membership_index = 10;
-        for (status, own_role) in statuses[..2].iter_mut().zip(roles) {
-            if own_role == MemberRole::Witness {
-                status.groups[0].set_role(Role::Witness);
-            }
-            let members = &mut status.groups[0].members;
-            members.truncate(3);
-            for (member, role) in members.iter_mut().zip(roles) {
-                member.set_role(role);
-            }
-        }
-        Plan::new(7, &survivors(&[1, 2, 3]), &statuses)
-    }
-
-    #[test]
-    fn survivors_that_can_elect_under_another_membership_are_refused() {
-        use MemberRole::{Member, Observer, Witness};
-        for (roles, last_indexes, electable_rival) in [
-            ([Member, Observer, Observer], [9, 9], 1),
-            ([Member, Member, Member], [8, 9], 2),
-            ([Witness, Member, Member], [9, 9], 2),
-        ] {
-            let text = with_former_membership(roles, last_indexes).unwrap_err();
-            let expected = format!("node {electable_rival} can still be elected");
-            assert!(text.contains(&expected), "{text}");
-        }
-    }
-
-    #[test]
-    fn another_membership_without_a_possible_leader_is_accepted() {
-        use MemberRole::{Member, Observer, Witness};
-        for (roles, last_indexes) in [
-            ([Member, Observer, Member], [9, 9]),
-            ([Witness, Member, Member], [9, 8]),
-        ] {
-            let plan = with_former_membership(roles, last_indexes).unwrap();
-            assert_eq!(plan.lost, [4, 5]);
-        }
     }
 
     #[test]
