@@ -12,7 +12,7 @@
 //! 3. Its next slice has the revision and the index that continue the chain.
 //! 4. A restore mixes the two histories.
 //!
-//! The check therefore compares digests (checksums) of the content, which every release writes into its backup objects:
+//! The check therefore compares digests (checksums) of the content, which the backup's objects carry:
 //!
 //! 1. `Archive::tip` finds the end of the backup in the bucket.
 //! 2. `Tip::descent` compares the digest at that end with the group's state.

@@ -27,7 +27,7 @@ pub const IDLE_INTERVALS: u32 = 10;
 /// A backup counts as late after a number of backup intervals, plus this fixed time.
 pub const GRACE: Duration = Duration::from_secs(10);
 
-/// The body of a heartbeat. For compatibility, fields may only be added.
+/// The body of a heartbeat. It is stored in buckets, so fields are only ever added.
 #[derive(Clone, PartialEq, Message)]
 pub struct Heartbeat {
     /// The time at which the node wrote this heartbeat, in milliseconds since 1970.
@@ -84,7 +84,7 @@ impl Claim {
     }
 }
 
-/// A summary of the heartbeats of all nodes. A bucket of release 0.2.0 has no heartbeats.
+/// A summary of the heartbeats of all nodes. A bucket can have objects and no heartbeats.
 #[derive(Default)]
 pub struct Heartbeats {
     /// The newest heartbeat, without its claims.

@@ -21,7 +21,7 @@
 //! - The lower 16 bits are the *generation*, which rises with each recovery of the directory.
 //! - The upper 16 bits are the records' timeline, which rises when the directory loses records that the bucket already has.
 //!
-//! A later timeline thus sorts last, even for a release that reads the whole field as the generation.
+//! A later timeline thus sorts last.
 //!
 //! # A node's heartbeat (`HeartbeatName`)
 //! ```text

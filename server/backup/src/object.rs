@@ -34,7 +34,7 @@ const TAG_BYTES: usize = 16;
 const NONCE: [u8; 7] = [0; 7];
 const MAX_HEADER_BYTES: u32 = 1 << 20;
 
-/// The metadata of a base or a slice. For compatibility, fields may only be added.
+/// The metadata of a base or a slice. It is stored in buckets, so fields are only ever added.
 #[derive(Clone, PartialEq, Message)]
 pub struct Header {
     /// A checksum of the group's state. It is `None` while a compaction is still removing old revisions.

@@ -26,7 +26,7 @@ use crate::name::{Listed, RecordsName};
 /// - No purge (final deletion of a group) is undone.
 /// - Each change raises the directory's revision, and stores that revision in the changed record.
 ///
-/// Only some fields of a record are compared, because a node of an earlier release drops the fields that it does not know.
+/// Only some fields of a record are compared, because a stored copy of the same revision can lack the others.
 pub fn descends(current: &Records, stored: &Records) -> bool {
     // A position is the directory's `(generation, revision)`, which the cluster's own record holds.
     let [current_position, stored_position] =

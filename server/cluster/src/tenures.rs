@@ -18,7 +18,7 @@
 //! - The cluster record has the id of the newest tenure.
 //! - The *directory's own record* (the group record of the directory itself) lists the id and the first revision of each tenure.
 //!
-//! Earlier releases drop these fields. An unknown id is 0, and never counts as a divergence.
+//! Stored records can lack these fields for good. An unknown id is 0, and never counts as a divergence.
 //!
 //! Each recovery from a lost quorum starts a new *generation* of the directory, with a new group id and a new group record.
 

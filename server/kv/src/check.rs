@@ -91,8 +91,7 @@ pub fn check_txn_within(request: &TxnRequest, max_ops: usize) -> Result<(), Refu
     Ok(())
 }
 
-/// Whether a transaction exceeds the default limits. Such a transaction needs [command format](crate::command::FORMAT) 2, which
-/// older members cannot apply.
+/// Whether a transaction exceeds the default limits. Such a transaction needs [command format](crate::command::FORMAT) 2.
 pub fn is_large_txn(request: &TxnRequest) -> bool {
     check_ops(request, MAX_TXN_OPS, &mut { MAX_NESTED_TXN_OPS }) == Err(Refusal::TooManyOps)
 }

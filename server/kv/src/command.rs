@@ -17,7 +17,7 @@ use super::error::Refusal;
 /// The newest command format that this version can apply.
 ///
 /// A new kind of request, or a new field that affects the result, takes the next number. Such a command is proposed only once
-/// [`Formats::in_force`], the format that the group may use, has reached that number. A member of an older version would *halt* at
+/// [`Formats::in_force`], the format that the group may use, has reached that number. A member with a lower format would *halt* at
 /// the command: it would stop applying entries.
 ///
 /// Format 2 has large transactions and [`OptionChange`]s.

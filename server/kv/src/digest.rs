@@ -10,7 +10,7 @@
 //! | A snapshot or an export is written | the sums in memory; the stream's own checksum then protects the data |
 //! | A log entry tells the members to compare their states | the [`Digest::fingerprint`] of the other members |
 //!
-//! The hash functions must never change: the sums are stored, and members of different versions compare them.
+//! The hash functions must never change: the sums are stored, also in the objects of backups.
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
     use crate::rows::checksum;
 
-    /// A different result would make every stored group look damaged, and every upgraded member look diverged.
+    /// A different result would make every stored group look damaged.
     #[test]
     fn the_hash_functions_never_change() {
         let digest = Digest {

@@ -11,8 +11,7 @@
 //!
 //! A command therefore carries the name to which it was addressed, and the group checks that name when it applies the entry.
 //!
-//! A replica of an older release cannot make this check, but it never disagrees with the others. The check begins only after the
-//! group's first fence, and such a replica stops applying entries at that fence.
+//! The check begins only after the group's first fence. Stored logs can hold renames and commands from before that fence.
 
 use bytes::{Buf, Bytes};
 use multiraft_proto::kv_command::{Fence, Fencing};

@@ -49,9 +49,10 @@ const TYPE_DELETION: u8 = 2;
 
 /// The length of the header that precedes the `KeyValue` in a row of `revisions`.
 pub(crate) const REVISION_HEADER_BYTES: usize = 13;
-/// The length of an encoded [`GroupState`], and its length in the older format without a compacted revision.
+/// The length of an encoded [`GroupState`].
 const STATE_BYTES: usize = 33;
-const OLD_STATE_BYTES: usize = 25;
+/// The length of a state without a compacted revision, which the migration of a store can meet.
+const SHORT_STATE_BYTES: usize = 25;
 /// The length of a revision that is encoded as a key.
 const REVISION_BYTES: usize = 12;
 
@@ -125,7 +126,7 @@ impl GroupState {
             revision: i64_at(bytes, 17)?,
             compacted: i64_at(bytes, 25).unwrap_or(0),
         };
-        let has_valid_length = matches!(bytes.len(), STATE_BYTES | OLD_STATE_BYTES);
+        let has_valid_length = matches!(bytes.len(), STATE_BYTES | SHORT_STATE_BYTES);
         (bytes[0] == STATE_PRESENT && has_valid_length && state.is_valid()).then_some(state)
     }
 }
@@ -272,8 +273,7 @@ const SETTING_LEASE: u8 = 1;
 const SETTING_NAME: u8 = 5;
 /// The type of a CORRUPT alarm. The row's key has the member id, and its value is empty.
 const SETTING_CORRUPT: u8 = 6;
-/// The type of the options row. Releases before 0.1.2 cannot read this row. It therefore exists only in a group that has applied a
-/// command of format 2 (see `command.rs`), which those releases cannot apply either.
+/// The type of the options row. It exists only in a group that has applied a command of format 2 (see `command.rs`).
 const SETTING_OPTIONS: u8 = 7;
 
 /// A row of `settings`, which hold all of a group's replicated state other than its keys.
@@ -459,7 +459,7 @@ mod tests {
             compacted: 0,
         };
         let row = state.encode();
-        let old = &row[..OLD_STATE_BYTES];
+        let old = &row[..SHORT_STATE_BYTES];
         assert_eq!(GroupState::decode(old), Some(state));
     }
 

@@ -5,7 +5,7 @@
 //! as it became the directory's leader.
 //!
 //! The leader saves the remaining times in the records, and the next leader continues from there. An election can therefore only
-//! lengthen a countdown. The end dates in the records are for display, and for leaders that run an earlier release.
+//! lengthen a countdown. The end dates in the records are for display, and order the deleted groups of one name.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,7 +31,7 @@ pub(super) const MAX_MAINTENANCE_SAVE_INTERVAL: Duration = Duration::from_secs(6
 struct StoredCountdown {
     /// The estimated end, in milliseconds since 1970.
     end_millis: u64,
-    /// The remaining time. Records of earlier releases have 0 here.
+    /// The remaining time. Stored records can have 0 here, which means unknown.
     remaining_millis: u64,
 }
 

@@ -32,7 +32,7 @@
 //! | A wiped seat becomes ready, but not before its groups have all their voters. | |
 //! | Orders at any blank seats found exactly one cluster. This check has a model of its own, without Raft. | |
 //!
-//! The simulator has its own timers, calls and state machine. It has no reads, streams, witnesses, groups made by hand or older versions.
+//! The simulator has its own timers, calls and state machine. It has no reads, streams, witnesses or groups made by hand.
 
 #![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 

@@ -4,9 +4,9 @@
 //! leader continues from there. The checkpoint does not list the leases: it maps the log index of a lease's last renewal to an age.
 //! Without a checkpoint, leases get more time, never less.
 //!
-//! The log entry is encoded as the expiry of lease 0, which never exists, followed by the fields of [`LeaseCheckpoint`]. A version
-//! that does not know these fields applies the entry as a no-op. Replicas may thus differ in the checkpoints that they know. A
-//! checkpoint is therefore not part of the replicated state, and is left out of snapshots and of the state's checksum.
+//! The log entry is encoded as the expiry of lease 0, which never exists, followed by the fields of [`LeaseCheckpoint`]. A checkpoint
+//! is not part of the replicated state, and is left out of snapshots and of the state's checksum. Replicas may thus differ in the
+//! checkpoints that they know.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -441,7 +441,7 @@ fn decode_and_execute(writer: &mut Writer<'_>, entry: &Entry) -> Result<EntryRes
                 if let Some(checkpoint) = LeaseCheckpoint::in_entry(&entry.payload, entry.term) {
                     writer.group.leases.clock.on_checkpoint(checkpoint);
                 }
-                Err(Refusal::LeaseNotFound.into()) // releases without lease checkpoints return the same result
+                Err(Refusal::LeaseNotFound.into()) // as for the expiry of any other lease that does not exist
             }
             // A *fence* is an entry after which the group rejects requests that were sent to its former name (see `fence.rs`).
             Ok(Some(Operation::Request { request, .. }))
@@ -461,7 +461,7 @@ fn decode_and_execute(writer: &mut Writer<'_>, entry: &Entry) -> Result<EntryRes
                 writer.change_options(change).map_err(Into::into)
             }
             Ok(None) => return Err(KvError::UnknownCommand { group, index }),
-            // Releases up to 0.4.0 log an empty payload in place of a rejected membership change.
+            // Stored logs can hold an empty payload in place of a rejected membership change.
             Err(refusal) if entry.payload.is_empty() => Err(refusal.into()),
             Err(refusal) => {
                 let bytes = entry.payload.len();

@@ -60,7 +60,7 @@ pub(crate) fn new_group(config: Option<GroupConfig>) -> Result<(GroupId, Members
     group(config).map(|(group, membership)| (group, founding(membership)))
 }
 
-/// Records this release's command format in the membership of a group that is being created ("founded"). The command format is the
+/// Records this node's command format in the membership of a group that is being created ("founded"). The command format is the
 /// version of the encoding of log entries.
 ///
 /// A group with a recorded format reports its own cluster id to clients, instead of the id of the whole cluster.

@@ -289,7 +289,7 @@ impl Backend for HostBackend {
     /// To etcd's clients each group is a cluster. A group therefore has its own id, so that a client can detect that it has reached
     /// another group. The id derives from the ids of the cluster and the group, so it never changes and needs no storage.
     ///
-    /// A group that an earlier release has created keeps the id of the whole cluster, which its clients already know.
+    /// A stored group can have a founding format below 2. It keeps the id of the whole cluster, which its clients already know.
     fn cluster_id(&self, group: GroupId) -> u64 {
         let cluster = self.node_info.cluster_id;
         let initial_format = self

@@ -1,7 +1,10 @@
 //! Changes a group's options, and waits until a group supports a command format.
 //!
 //! A command format is a version of the encoding of log entries. A command may be proposed only after all members support its
-//! format, because a member of an older release could not decode the entry, and would halt.
+//! format, because a member that cannot decode an entry halts.
+//!
+//! A group's format is 1 until all its members have announced a higher one through its log. That takes a moment in a new group, and
+//! in a stored group whose log has no announcements yet.
 //!
 //! The methods belong to the `Gate`, through which every request reaches its group.
 
@@ -35,7 +38,7 @@ impl<B: Backend> Gate<B> {
         tokio::time::timeout(FORMAT_TIMEOUT, all_support_format).await.unwrap_or_else(|_| {
             Err(Status::failed_precondition(format!(
                 "multiraft: this needs command format {format}, which not all members of group {group} have reported: start \
-                 or upgrade them (`multiraft cluster version`)"
+                 them"
             )))
         })
     }

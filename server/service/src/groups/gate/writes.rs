@@ -64,8 +64,8 @@ impl<B: Backend> Gate<B> {
         if expensive_permit.is_some() {
             self.check_space(group, &request)?; // other requests may have filled the group during the wait
         }
-        // A command format is a version of the encoding of log entries. All releases know format 1, but a later format needs the
-        // support of every member.
+        // A command format is a version of the encoding of log entries. Each group may use format 1, but a later format
+        // must be announced by every member.
         if let format @ 2.. = format_of(&request) {
             Box::pin(self.await_format(group, format)).await?;
         }
