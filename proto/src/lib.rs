@@ -9,6 +9,7 @@
 //! | [`cluster`] | `multiraft.cluster.v1` | the directory of nodes and groups, and its planner |
 //! | [`console`] | `multiraft.console.v1` | the status of the whole cluster, collected by one node |
 //! | [`kv_command`] | `multiraft.kv.v1` | the commands of the key-value state machine in the Raft log |
+//! | [`peer`] | `multiraft.peer.v1` | requests between nodes, which change with the peer protocol |
 //!
 //! Apart from its [`codec`], this crate has no logic. The encoding of the messages must keep matching `tests/golden.json`.
 
@@ -37,7 +38,6 @@ pub use generated::multiraft::admin::v1 as admin;
 pub use generated::multiraft::cluster::v1 as cluster;
 pub use generated::multiraft::console::v1 as console;
 pub use generated::multiraft::kv::v1 as kv_command;
-#[doc(hidden)]
 pub use generated::multiraft::peer::v1 as peer;
 pub use generated::{authpb, etcdserverpb, mvccpb, v3electionpb, v3lockpb};
 

@@ -33,7 +33,6 @@
 //! `server/backup/samples`. A new format version needs a new sample, which `write.sh` in that folder records.
 
 #![forbid(unsafe_code)]
-#![doc(hidden)]
 
 pub mod archive;
 pub mod bucket;

@@ -392,7 +392,6 @@ impl Client {
     }
 
     /// Removes a member from a group.
-    #[doc(hidden)]
     pub async fn remove_member(
         &self,
         what: &'static str,

@@ -116,11 +116,9 @@ pub enum Warning {
     #[error("node {node} is not enrolled, and is adopted first")]
     Adopting { node: u32 },
     /// A message about the progress or the result of an import.
-    #[doc(hidden)]
     #[error("{0}")]
     Import(String),
     /// A warning that the exported data may be wrong or incomplete.
-    #[doc(hidden)]
     #[error("warning: {0}")]
     Export(&'static str),
 }

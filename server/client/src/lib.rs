@@ -5,6 +5,8 @@
 //! procedures for a cluster with a directory, which is the Raft group that stores the records of all nodes and groups.
 //!
 //! Error messages name the flags of the `multiraft` program, which correspond to the fields of [`Options`].
+//!
+//! The items that this documentation hides are steps of that program's commands. They promise no stable API.
 
 #![forbid(unsafe_code)]
 

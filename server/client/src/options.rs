@@ -26,7 +26,6 @@ pub struct Options {
 
 impl Options {
     /// Returns a copy of these options that drops warnings.
-    #[doc(hidden)]
     #[must_use]
     pub fn quiet(&self) -> Self {
         Self {

@@ -10,7 +10,6 @@ use multiraft_proto::node::member_config::Role as MemberRole;
 use tonic::{Code, Status};
 
 /// Formats a group, as in `group orders (id 7)`.
-#[doc(hidden)]
 pub fn group_title(group: &GroupRecord) -> String {
     match &*group.name {
         "" => format!("group {}", group.group_id),
@@ -49,7 +48,6 @@ pub fn ids_text(nodes: &[u32]) -> String {
 }
 
 /// Formats node ids for a sentence, as in `node 1` or `the nodes 1 2 3`.
-#[doc(hidden)]
 pub fn nodes_phrase(nodes: &[u32]) -> String {
     match nodes {
         [node] => format!("node {node}"),

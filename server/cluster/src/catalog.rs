@@ -219,7 +219,6 @@ impl Catalog {
     }
 
     /// Whether the operator has retired this node, which removes it from the cluster permanently.
-    #[doc(hidden)]
     pub fn is_retired(&self, node: u32) -> bool {
         self.node(node).map(NodeRecord::wish) == Some(Wish::Retired)
     }
@@ -256,7 +255,6 @@ impl Catalog {
 
     /// Returns the live group that serves a tenant. `directory` is the id of the directory that created the tenant, and may be this
     /// directory's own id.
-    #[doc(hidden)]
     pub fn of_tenant_from(&self, directory: u64, tenant: u32) -> Option<&GroupRecord> {
         let own = self.cluster?.directory_id;
         let key_directory = if directory == own {

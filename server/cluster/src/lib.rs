@@ -22,7 +22,6 @@ mod catalog;
 mod change;
 mod directory;
 pub mod founding;
-#[doc(hidden)]
 pub mod internal;
 mod record;
 mod tenures;

@@ -81,7 +81,6 @@ pub(crate) fn tag_batches(batches: &mut [Records], catalog: &Catalog, id: u64) {
 impl Catalog {
     /// Whether another node's catalog diverges from this one, judging only by its cluster record, `copy`. Returns false if that
     /// catalog is ahead or of another generation, because it then cannot be checked.
-    #[doc(hidden)]
     pub fn contradicts_copy(&self, copy: &ClusterRecord) -> bool {
         self.cluster().is_some_and(|own| {
             own.generation == copy.generation
@@ -92,7 +91,6 @@ impl Catalog {
 
     /// Whether `records`, an update that another node has sent, belong to the same directory as this catalog, but to a divergent
     /// history. Unlike `Self::contradicts_copy`, this method can check a sender that is ahead or of another generation.
-    #[doc(hidden)]
     pub fn contradicts(&self, records: &Records) -> bool {
         let (Some(own), Some(other)) = (self.cluster(), &records.cluster) else {
             return false;

@@ -24,7 +24,6 @@ pub use refusal::AuthRefusal;
 pub(crate) use request::Guard;
 pub use request::Need;
 pub(crate) use rows::AuthRow;
-#[doc(hidden)]
 pub use token::BLANK_TOKEN_KEY;
 pub(crate) use token::TokenKey;
 pub use token::{Credentials, TOKEN_LIFE};

@@ -30,24 +30,20 @@ use std::io::{self, Read, Seek};
 use super::rows::Revision;
 
 mod auth;
-#[doc(hidden)]
 pub mod join;
 pub mod migrate;
 mod restore;
 mod salvage;
 mod save;
-#[doc(hidden)]
 pub mod slice;
 mod state;
 
 pub use restore::{import, restore};
-#[doc(hidden)]
 pub use salvage::{Salvaged, salvage};
 pub use save::Backup;
 pub use state::{BEGINNING, Bump, Imported, Restored};
 
 /// The first bytes of the file that `multiraft etcd`, the drop-in replacement for etcd, keeps in the place of etcd's database.
-#[doc(hidden)]
 pub const PLACEHOLDER: &str =
     "this file is a placeholder of multiraft, and no backup: take one with `etcdctl snapshot save`";
 
@@ -97,7 +93,6 @@ fn revision_of(key: &[u8]) -> Option<(Revision, bool)> {
 }
 
 /// Whether a file begins with [`PLACEHOLDER`].
-#[doc(hidden)]
 pub fn is_placeholder(mut file: impl Read + Seek) -> io::Result<bool> {
     let mut head = Vec::new();
     file.rewind()?;

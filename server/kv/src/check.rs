@@ -72,13 +72,8 @@ pub fn check_range(request: &RangeRequest) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Validates a transaction.
-pub fn check_txn(request: &TxnRequest) -> Result<(), Refusal> {
-    check_txn_within(request, MAX_TXN_OPS)
-}
-
-/// Works like [`check_txn`], with `max_ops` in place of [`MAX_TXN_OPS`].
-pub fn check_txn_within(request: &TxnRequest, max_ops: usize) -> Result<(), Refusal> {
+/// Validates a transaction. `max_ops` is the limit on its operations, whose default is [`MAX_TXN_OPS`].
+pub fn check_txn(request: &TxnRequest, max_ops: usize) -> Result<(), Refusal> {
     let mut total_ops_left = if max_ops > MAX_TXN_OPS {
         MAX_LARGE_TXN_OPS
     } else {
@@ -266,8 +261,12 @@ mod tests {
                 duplicate,
             ),
         ] {
-            assert_eq!(check_txn(&txn(ops.clone(), vec![])), want, "{ops:?}");
-            assert_eq!(check_txn(&txn(vec![put("a")], ops)), want);
+            assert_eq!(
+                check_txn(&txn(ops.clone(), vec![]), MAX_TXN_OPS),
+                want,
+                "{ops:?}"
+            );
+            assert_eq!(check_txn(&txn(vec![put("a")], ops), MAX_TXN_OPS), want);
         }
     }
 
@@ -278,13 +277,13 @@ mod tests {
             vec![delete; count]
         };
         let mut request = txn(deletions(MAX_TXN_OPS), deletions(MAX_TXN_OPS));
-        assert_eq!(check_txn(&request), Ok(()));
+        assert_eq!(check_txn(&request, MAX_TXN_OPS), Ok(()));
         request.failure.push(delete("a", ""));
-        assert_eq!(check_txn(&request), Err(Refusal::TooManyOps));
+        assert_eq!(check_txn(&request, MAX_TXN_OPS), Err(Refusal::TooManyOps));
         let request = txn(vec![nested_txn(deletions(MAX_TXN_OPS - 1), vec![])], vec![]);
-        assert_eq!(check_txn(&request), Ok(()));
+        assert_eq!(check_txn(&request, MAX_TXN_OPS), Ok(()));
         let request = txn(vec![nested_txn(deletions(MAX_TXN_OPS), vec![])], vec![]);
-        assert_eq!(check_txn(&request), Err(Refusal::TooManyOps));
+        assert_eq!(check_txn(&request, MAX_TXN_OPS), Err(Refusal::TooManyOps));
     }
 
     #[test]
@@ -292,27 +291,36 @@ mod tests {
         let deletions = |count| vec![delete("a", ""); count];
         let nested = |count| nested_txn(deletions(count), vec![]);
         let mut request = txn(vec![nested(63); 64], vec![]); // 4,096 including the nested transactions
-        assert_eq!(check_txn(&request), Ok(()));
+        assert_eq!(check_txn(&request, MAX_TXN_OPS), Ok(()));
         request.compare.push(Compare {
             key: "a".into(),
             ..Compare::default()
         });
-        assert_eq!(check_txn(&request), Err(Refusal::TooManyOps));
+        assert_eq!(check_txn(&request, MAX_TXN_OPS), Err(Refusal::TooManyOps));
         let wide = nested_txn(vec![nested(40); 60], vec![]);
         let request = txn(vec![wide; 8], vec![]);
-        assert_eq!(check_txn(&request), Err(Refusal::TooManyOps));
+        assert_eq!(check_txn(&request, MAX_TXN_OPS), Err(Refusal::TooManyOps));
     }
 
     #[test]
     fn each_operation_of_a_transaction_is_validated() {
         let request = |op| txn(vec![], vec![op]);
         let nothing = RequestOp { request: None };
-        assert_eq!(check_txn(&request(nothing)), Err(Refusal::KeyNotFound));
-        assert_eq!(check_txn(&request(put(""))), Err(Refusal::EmptyKey));
+        assert_eq!(
+            check_txn(&request(nothing), MAX_TXN_OPS),
+            Err(Refusal::KeyNotFound)
+        );
+        assert_eq!(
+            check_txn(&request(put("")), MAX_TXN_OPS),
+            Err(Refusal::EmptyKey)
+        );
         let within = nested_txn(vec![delete("", "")], vec![]);
-        assert_eq!(check_txn(&request(within)), Err(Refusal::EmptyKey));
+        assert_eq!(
+            check_txn(&request(within), MAX_TXN_OPS),
+            Err(Refusal::EmptyKey)
+        );
         let mut request = request(put("a"));
         request.compare.push(Compare::default());
-        assert_eq!(check_txn(&request), Err(Refusal::EmptyKey));
+        assert_eq!(check_txn(&request, MAX_TXN_OPS), Err(Refusal::EmptyKey));
     }
 }

@@ -47,7 +47,6 @@ pub mod backup;
 mod bolt;
 pub mod change;
 pub mod check;
-#[doc(hidden)]
 pub mod clock;
 pub mod command;
 pub mod compare;
@@ -56,7 +55,6 @@ mod digest;
 pub mod disk_space;
 mod engine;
 pub mod error;
-#[doc(hidden)]
 pub mod fence;
 mod group;
 mod keys;
@@ -84,6 +82,5 @@ pub use machine::{ApplyOutcome, KvConfig, KvMachine, Response, Usage};
 pub use read::is_in_key_order;
 #[cfg(any(test, feature = "testing"))]
 pub use store::convert_to_old_store;
-#[doc(hidden)]
 pub use store::probe as probe_disk;
 pub use work::Work;

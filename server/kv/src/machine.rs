@@ -23,13 +23,10 @@ pub use budget::Usage;
 pub use corruption::AppliedCheck;
 use corruption::MAX_PENDING_CHECKS;
 pub use cost::Reach;
-#[doc(hidden)]
 pub use figures::{Activity, Figures};
-#[doc(hidden)]
 pub use footprint::Footprint;
 pub use hash::Hash;
 pub use history::{Changes, CompactedAt};
-#[doc(hidden)]
 pub use index_eviction::IndexPin;
 use jobs::Jobs;
 use leases::PendingExpiries;
@@ -215,13 +212,8 @@ impl KvMachine {
     /// Works like [`Self::open`], with one memory limit for indexes, caches and unstored changes together.
     ///
     /// Groups that are in use keep their indexes, even beyond the limit.
-    pub fn open_within(dir: &Path, member: u64, memory_bytes: u64) -> Result<Arc<Self>, KvError> {
-        Self::open_sharing(dir, member, memory_bytes, None)
-    }
-
-    /// Works like [`Self::open_within`]. `account` tracks the free disk space, and is shared with a Raft log on the same volume.
-    #[doc(hidden)]
-    pub fn open_sharing(
+    /// `account` tracks the free disk space, and is shared with a Raft log on the same volume.
+    pub fn open_within(
         dir: &Path,
         member: u64,
         memory_bytes: u64,

@@ -99,7 +99,7 @@ impl Model {
                 Response::DeleteRange(draft.delete(request))
             }
             Request::Txn(request) => {
-                check_txn(request)?;
+                check_txn(request, crate::check::MAX_TXN_OPS)?;
                 draft.check_branch(draft.branch(request))?;
                 draft.term = 0; // nested responses have no term
                 let mut response = draft.txn(request);

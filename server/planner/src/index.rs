@@ -97,7 +97,6 @@ impl Planner {
 
     /// Sets whether a restore from a backup waits for this group. Such a group moves even while the planner is paused, or while
     /// many nodes fail at once. Its move is undone as soon as the target node misses its reports.
-    #[doc(hidden)]
     pub fn set_awaited(&mut self, id: u32, is_awaited: bool) {
         if !is_awaited {
             self.needed_by_restore.remove(&id);
@@ -108,7 +107,6 @@ impl Planner {
 
     /// Replaces the set of failed replicas, each given as a pair of group id and node id. A failed voter is replaced, and its node
     /// becomes the last choice as a target for that group.
-    #[doc(hidden)]
     pub fn set_failed(&mut self, failed: BTreeSet<(u32, u32)>) {
         // Each group whose pair was added or removed is examined again.
         let changed = &self.failed ^ &failed;
@@ -119,7 +117,6 @@ impl Planner {
     }
 
     /// Whether this pair of group and node was passed to [`Self::set_failed`].
-    #[doc(hidden)]
     pub fn has_failed(&self, id: u32, node: u32) -> bool {
         self.failed.contains(&(id, node))
     }

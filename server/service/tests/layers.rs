@@ -8,12 +8,6 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Released paths of items that are in a higher layer.
-const RE_EXPORTS: [&str; 2] = [
-    "pub use crate::tasks::auto_compaction::compact;",
-    "pub use crate::tasks::corruption::watch;",
-];
-
 fn source() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("src")
 }
@@ -40,7 +34,7 @@ fn files(path: PathBuf) -> Vec<PathBuf> {
 fn imports<'a>(text: &str, depth: usize, layers: &'a [String]) -> Vec<&'a str> {
     let lines = text
         .lines()
-        .filter(|line| !line.trim_start().starts_with("//") && !RE_EXPORTS.contains(&line.trim()));
+        .filter(|line| !line.trim_start().starts_with("//"));
     let code = lines.collect::<Vec<_>>().join("\n");
     let mut named = Vec::new();
     // An inline test module is one step deeper, and its longer prefix ends with this one.

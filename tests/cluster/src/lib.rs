@@ -25,11 +25,9 @@
 #![forbid(unsafe_code)]
 
 mod call;
-#[doc(hidden)]
 pub mod campaign;
 mod cgroup;
 mod clients;
-#[doc(hidden)]
 pub mod controller;
 mod directory;
 mod disk;

@@ -65,7 +65,6 @@ fn replica_nodes(group: &GroupRecord) -> impl Iterator<Item = u32> {
 
 impl Directory {
     /// Returns the records of all nodes from [`Self::survey`], the directory's most recently fetched report of the cluster's state.
-    #[doc(hidden)]
     pub fn nodes(&self) -> impl Iterator<Item = &NodeRecord> {
         self.survey.nodes.iter().flat_map(|node| &node.record)
     }

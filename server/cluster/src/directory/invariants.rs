@@ -14,7 +14,6 @@ use crate::{FIRST_GROUP_ID, is_directory, is_live, members};
 
 impl Directory {
     /// Panics if a rule is broken. The check visits all records, so only tests call it.
-    #[doc(hidden)]
     pub fn check_invariants(&self) {
         self.catalog.check_indexes();
         for node in self.catalog.nodes() {

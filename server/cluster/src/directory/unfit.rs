@@ -95,7 +95,6 @@ impl Directory {
     /// 3. the others are removed from the group, and their acknowledged writes are lost.
     ///
     /// `survivors` names the group, and the nodes that the recovery would keep. The check changes no record, so its `Change` is empty.
-    #[doc(hidden)]
     pub fn check_recovery(&self, survivors: &Sighting) -> Result<Change, Status> {
         let record = self.catalog.find(&survivors.group_id.to_string())?;
         let mut working_voters = record.nodes.clone();

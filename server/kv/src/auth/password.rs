@@ -13,7 +13,6 @@ use super::{Auth, AuthRefusal, User};
 const COST: u32 = 10;
 /// The maximum cost of a hash. etcd's API lets a client supply its own hash, and so choose the cost. At this cost a login takes a
 /// quarter of a second of CPU time; at bcrypt's own maximum it would take a day.
-#[doc(hidden)]
 pub const MAX_COST: u32 = 12;
 /// The maximum length of a password. bcrypt ignores any further bytes.
 const MAX_BYTES: usize = 72;
@@ -22,13 +21,9 @@ const MAX_BYTES: usize = 72;
 const MAX_HASH_BYTES: usize = 100;
 
 /// Hashes a new password, and encodes the hash in base64, as requests carry it.
-pub fn hash(password: &str) -> Result<String, AuthRefusal> {
-    hash_with_cost(password, COST)
-}
-
-/// Works like [`hash`], with a cost that is clamped between the default and [`MAX_COST`].
-#[doc(hidden)]
-pub fn hash_with_cost(password: &str, cost: u32) -> Result<String, AuthRefusal> {
+///
+/// The cost is clamped between the default and [`MAX_COST`].
+pub fn hash(password: &str, cost: u32) -> Result<String, AuthRefusal> {
     if password.len() > MAX_BYTES {
         return Err(AuthRefusal::PasswordTooLong);
     }

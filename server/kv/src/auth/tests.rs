@@ -531,8 +531,8 @@ fn passwords_are_hashed_as_in_etcd() {
     assert!(!password::verify("allmines", HASH.as_bytes()));
     assert!(!password::verify("", b""));
     let long = "p".repeat(73);
-    assert_eq!(password::hash(&long), Err(AuthRefusal::PasswordTooLong));
-    let hash = password::decode(&password::hash(&long[1..]).unwrap()).unwrap();
+    assert_eq!(password::hash(&long, 0), Err(AuthRefusal::PasswordTooLong));
+    let hash = password::decode(&password::hash(&long[1..], 0).unwrap()).unwrap();
     assert!(hash.starts_with(b"$2a$10$"));
     assert!(password::verify(&long[1..], &hash));
 }

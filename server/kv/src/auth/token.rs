@@ -30,7 +30,6 @@ pub const TOKEN_LIFE: Duration = Duration::from_hours(24);
 ///
 /// A restore cannot create the real key. Random keys would differ between the members, and a key derived from the backup would let
 /// any reader of that file sign tokens.
-#[doc(hidden)]
 pub const BLANK_TOKEN_KEY: [u8; 32] = [0; 32];
 
 /// The credentials that identify the sender of a request.
@@ -79,7 +78,6 @@ impl TokenKey {
 
 impl Auth {
     /// Whether the token key is the placeholder [`BLANK_TOKEN_KEY`].
-    #[doc(hidden)]
     pub fn has_blank_key(&self) -> bool {
         self.key == Some(TokenKey(BLANK_TOKEN_KEY))
     }

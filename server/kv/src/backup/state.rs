@@ -47,7 +47,6 @@ pub struct Imported {
 
 /// How an import raises ("bumps") the revision, as `--bump-revision` requests. The new revision is
 /// `max(backup's revision, least) + amount`.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Bump {
     /// The amount added to the revision. With 0, the revision and the history stay unchanged.

@@ -95,7 +95,6 @@ impl KvMachine {
 
     /// Checks that a long-lived stream, such as a watch, may read a range. The token's expiry is checked against `opened`, the time
     /// when the stream began. The permissions are checked against the current auth rules.
-    #[doc(hidden)]
     pub fn check_stream(
         &self,
         group: GroupId,
@@ -137,20 +136,9 @@ impl KvMachine {
             || matches!(slot.memory.try_read().as_deref(), Some(Memory::Loaded(group)) if allows(group))
     }
 
-    /// Verifies a user's password, and returns a token. The group must have applied the entry `needed`. The call takes tens of
-    /// milliseconds of CPU time.
+    /// Verifies a user's password, and returns a token with this lifetime. The group must have applied the entry `needed`. The call takes
+    /// tens of milliseconds of CPU time.
     pub fn authenticate(
-        &self,
-        group: GroupId,
-        needed: Index,
-        name: &str,
-        password: &str,
-    ) -> Result<(ResponseHeader, String), KvError> {
-        self.authenticate_for(TOKEN_LIFE, group, needed, name, password)
-    }
-
-    /// Works like [`Self::authenticate`], and issues a token with this lifetime.
-    pub fn authenticate_for(
         &self,
         lifetime: Duration,
         group: GroupId,

@@ -40,7 +40,7 @@ use super::light::is_light;
 use super::{ApplyOutcome, Inner, KvMachine, Memory, Response, Slot, damaged};
 use crate::auth::{Caller, Guard};
 use crate::check::{
-    MAX_LARGE_TXN_OPS, MAX_TXN_OPS, check_delete, check_lease, check_put, check_txn_within,
+    MAX_LARGE_TXN_OPS, MAX_TXN_OPS, check_delete, check_lease, check_put, check_txn,
 };
 use crate::command::{Operation, Request, decode_operation};
 use crate::contain::contain_panic;
@@ -517,7 +517,7 @@ impl Writer<'_> {
                 } else {
                     MAX_TXN_OPS
                 };
-                check_txn_within(&request, max_ops)?;
+                check_txn(&request, max_ops)?;
                 Response::Txn(self.txn(&request)?)
             }
             Request::Compact(request) | Request::AutoCompact(request) => {

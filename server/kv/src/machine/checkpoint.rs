@@ -157,7 +157,6 @@ impl KvMachine {
     }
 
     /// Returns the counter of the store's syncs.
-    #[doc(hidden)]
     pub fn sync_counter(&self) -> Counter {
         self.inner.store.sync_counter()
     }

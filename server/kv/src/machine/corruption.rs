@@ -57,7 +57,6 @@ impl KvMachine {
     }
 
     /// Takes the groups that applied a check while no subscriber of [`Self::checks`] existed.
-    #[doc(hidden)]
     pub fn take_missed_checks(&self) -> BTreeSet<GroupId> {
         std::mem::take(&mut *self.inner.missed_checks.lock())
     }

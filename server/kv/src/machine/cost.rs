@@ -310,7 +310,6 @@ impl Reach {
     }
 
     /// Returns the size limit for the deleted values (`prev_kv`) in the response. Returns `None` unless all ranges are deletions.
-    #[doc(hidden)]
     pub fn max_prev_kv_bytes(&self) -> Option<usize> {
         let deletes = |range: &Range| matches!(range.usage, KeyUse::Delete { .. });
         (self.auth_change.is_none() && self.ranges.iter().all(deletes))

@@ -12,7 +12,6 @@ use super::KvMachine;
 pub(super) const SLOW_APPLY: Duration = Duration::from_millis(100);
 
 /// A group's operation counters. They start at zero whenever this node creates the group or reads it from the store.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Activity {
     pub puts: u64,
@@ -22,7 +21,6 @@ pub struct Activity {
 }
 
 /// A group's counters, number of keys, and range of readable revisions.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy)]
 pub struct Figures {
     pub activity: Activity,
@@ -36,7 +34,6 @@ pub struct Figures {
 
 impl KvMachine {
     /// Returns a group's statistics. Returns `None` if its state is not available, or stays locked for a second.
-    #[doc(hidden)]
     pub fn figures(&self, id: GroupId) -> Option<Figures> {
         let slot = self.inner.find_slot(id)?;
         let memory = slot.memory.try_read_for(Duration::from_secs(1))?;

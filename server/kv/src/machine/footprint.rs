@@ -20,7 +20,6 @@ use super::{Inner, KvMachine, Slot};
 use crate::error::StoreError;
 
 /// The estimated memory of a group's index and leases.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Footprint {
     pub group: GroupId,
@@ -32,7 +31,6 @@ pub struct Footprint {
 
 impl KvMachine {
     /// Returns the footprint of each group. Never waits.
-    #[doc(hidden)]
     pub fn footprints(&self) -> Vec<Footprint> {
         let footprint = |group, slot: &Slot| Footprint {
             group,
@@ -47,7 +45,6 @@ impl KvMachine {
     }
 
     /// Sets the function that decides whether a total of resident bytes exceeds the node's memory. Only the first call counts.
-    #[doc(hidden)]
     pub fn bound_indexes(&self, exceeds_memory: impl Fn(u64) -> bool + Send + Sync + 'static) {
         self.inner
             .exceeds_memory

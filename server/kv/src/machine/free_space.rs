@@ -27,14 +27,12 @@ use crate::error::KvError;
 impl KvMachine {
     /// Returns the tracker of the free space on the store's file system. Each [`Priority`] of writes must leave a different amount
     /// free.
-    #[doc(hidden)]
     pub fn account(&self) -> &Arc<Account> {
         &self.inner.store.space.account
     }
 
     /// Whether the disk is too full for any command of this group, even a deletion. For most groups this equals `Self::lacks_room`.
     /// A dependent group may use more of the disk, for commands that free space.
-    #[doc(hidden)]
     pub fn lacks_room_for_group(&self, group: GroupId) -> bool {
         let admits_freeing_commands = || self.inner.store.space.admits(Priority::Freeing);
         let may_use_more = || self.account().is_needed_by(group) && admits_freeing_commands();
@@ -54,13 +52,11 @@ impl KvMachine {
     }
 
     /// Returns the bytes that can be written before [`Self::lacks_room_to_grow`] becomes true.
-    #[doc(hidden)]
     pub fn room_to_grow(&self) -> u64 {
         self.account().room(Priority::Puts)
     }
 
     /// Whether the disk is too full for *shared* entries: those of groups whose other voters can form a quorum without this node.
-    #[doc(hidden)]
     pub fn lacks_room_for_shared_entries(&self) -> bool {
         !self.account().admits(Priority::SharedEntries)
     }
@@ -85,7 +81,6 @@ impl KvMachine {
     /// 200 ms.
     ///
     /// `other_leader` returns a group's leader, or `None` if the group has no leader other than this node.
-    #[doc(hidden)]
     pub fn poll_failing_reads(
         &self,
         other_leader: impl Fn(GroupId) -> Option<NodeId>,
@@ -96,7 +91,6 @@ impl KvMachine {
     }
 
     /// Whether the disk returns errors, or its reads take too long. `refresh_disk_state` detects when the disk works again.
-    #[doc(hidden)]
     pub fn has_failing_disk(&self) -> bool {
         self.inner.store.device().is_failing()
     }

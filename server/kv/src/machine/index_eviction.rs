@@ -28,7 +28,6 @@ const THRASHING_TIME: Duration = Duration::from_secs(1);
 const BYTES_PER_CHANGE: u64 = 260;
 
 /// A guard that prevents a group's index from being unloaded. It does not load the index.
-#[doc(hidden)]
 #[must_use]
 pub struct IndexPin {
     /// The group's slot; `None` if the group is unknown on this node.
@@ -55,7 +54,6 @@ impl Drop for IndexPin {
 impl KvMachine {
     /// Pins a group's index. A request that goes through the log pins the index, loads it, and keeps the pin until its entry is
     /// applied. Never waits.
-    #[doc(hidden)]
     pub fn pin(&self, group: GroupId) -> IndexPin {
         self.inner.pin(group)
     }

@@ -13,7 +13,6 @@ use crate::span::Span;
 impl KvMachine {
     /// Panics if a group's index of keys, leases, other stored rows or totals contradict each other. Other threads may keep working
     /// meanwhile.
-    #[doc(hidden)]
     pub fn check_invariants(&self) {
         // A slot holds one group's in-memory state and its locks.
         for (_, slot) in self.inner.all_slots() {

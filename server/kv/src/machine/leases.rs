@@ -186,7 +186,6 @@ impl KvMachine {
 
     /// Sets the function that selects the groups whose leases are *paused*: they do not age. This serves groups that clients cannot
     /// reach yet, as during an import. Only the first call has an effect.
-    #[doc(hidden)]
     pub fn hold_leases_of(&self, is_paused: Box<dyn Fn(GroupId) -> bool + Send + Sync>) {
         self.inner.lease_pause_filter.get_or_init(|| is_paused);
     }

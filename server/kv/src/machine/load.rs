@@ -121,7 +121,6 @@ impl Deferred {
 
 impl KvMachine {
     /// Whether entries that the engine counts as applied may still wait for the group's index.
-    #[doc(hidden)]
     pub fn is_loading(&self, group: GroupId) -> bool {
         let slots = self.inner.slots.read();
         slots

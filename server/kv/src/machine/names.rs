@@ -108,7 +108,6 @@ impl KvMachine {
     }
 
     /// Runs `read` on a group's fence and name. Both may lag behind the Raft log while the group [is loading](Self::is_loading).
-    #[doc(hidden)]
     pub fn with_fence<T>(&self, group: GroupId, read: impl FnOnce(Option<Fence>, &str) -> T) -> T {
         let index = self.inner.names.index.read();
         let name = index.names.get(&group).map_or("", String::as_str);

@@ -56,7 +56,6 @@ impl KvMachine {
     }
 
     /// Returns the ids of the groups in which a client's alarm blocks puts. Never waits.
-    #[doc(hidden)]
     pub fn alarmed_groups(&self) -> Vec<u32> {
         let slots = self.inner.slots.read();
         let alarmed = slots

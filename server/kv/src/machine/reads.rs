@@ -311,7 +311,6 @@ impl KvMachine {
     ///
     /// An incremental upload, called a *slice*, has the changes whose revisions are above `after`. `streams` says whether the backup
     /// wants only the slice, or also a full copy of the group.
-    #[doc(hidden)]
     pub fn cut(&self, id: GroupId, after: Option<i64>, streams: Streams) -> Result<Cut, KvError> {
         self.inner.capture_state(id, KeyIndex::NotNeeded, |group| {
             self.inner.check_not_corrupt(group)?;
@@ -323,7 +322,6 @@ impl KvMachine {
     ///
     /// The result of `cut` has no digest while a compaction is still removing obsolete changes. This method then loads the index of
     /// keys, and computes the digest that the group will have after the compaction.
-    #[doc(hidden)]
     pub fn cut_with_digest(&self, id: GroupId, after: Option<i64>) -> Result<Cut, KvError> {
         let cut = self.cut(id, after, Streams::Slice)?;
         if cut.digest.is_some() {
@@ -339,7 +337,6 @@ impl KvMachine {
 
     /// Returns the group's [`Version`], by which the backup detects that nothing has changed since its last upload. Never waits:
     /// returns `None` while the group is being changed or loaded.
-    #[doc(hidden)]
     pub fn version_now(&self, id: GroupId) -> Option<Version> {
         let slot = self.inner.find_slot(id)?;
         let memory = slot.memory.try_read()?;

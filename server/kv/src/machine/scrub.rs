@@ -64,7 +64,6 @@ impl Scrubber {
 
 impl KvMachine {
     /// Starts scrubbing. `interval` is the minimum time between the starts of two passes. Later calls have no effect.
-    #[doc(hidden)]
     pub fn begin_scrub(&self, interval: Duration) {
         self.inner
             .scrubber
@@ -77,7 +76,6 @@ impl KvMachine {
 
     /// Removes and returns the damage reports of the groups that `is_wanted` accepts. Each report is a group with its error message.
     /// The reports of other groups stay for a later call. Never waits.
-    #[doc(hidden)]
     pub fn take_damage(&self, is_wanted: impl Fn(GroupId) -> bool) -> Vec<(GroupId, String)> {
         let mut suspects = self.inner.scrubber.suspects.lock();
         let (wanted, others): (BTreeSet<GroupId>, _) = suspects

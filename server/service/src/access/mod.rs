@@ -4,7 +4,6 @@ mod audit;
 pub mod certificate;
 pub(crate) mod chain;
 mod principal;
-#[doc(hidden)]
 pub mod tenant_authority;
 pub mod tls;
 

@@ -67,32 +67,27 @@ pub trait Backend: Send + Sync + 'static {
     }
 
     /// Whether the replica has caught up: it has completed a read barrier since it started, or since its state was replaced.
-    #[doc(hidden)]
     fn is_current(&self, group: GroupId) -> bool {
         self.check_local(group).is_ok()
     }
 
     /// Waits until [`Self::is_current`] is true. Returns at once if the replica has no state.
-    #[doc(hidden)]
     fn catch_up(&self, group: GroupId) -> impl Future<Output = Result<(), BackendError>> + Send {
         let _ = group;
         std::future::ready(Ok(()))
     }
 
     /// Returns the node's condition: it is serving, or its disk is full, hung or failed.
-    #[doc(hidden)]
     fn condition(&self) -> NodeCondition {
         NodeCondition::Serving
     }
 
     /// Checks that a load balancer should send clients to this node. The error gives the reason to prefer other nodes.
-    #[doc(hidden)]
     fn check_useful(&self) -> Result<(), &'static str> {
         Ok(())
     }
 
     /// Whether the node's client streams should move to other members, because the node has just become unhealthy or been cut off.
-    #[doc(hidden)]
     fn is_evicting(&self) -> bool {
         false
     }
@@ -148,7 +143,6 @@ pub trait Backend: Send + Sync + 'static {
     fn lacks_room(&self) -> bool;
 
     /// Whether the group cannot form a quorum without a voter whose disk is too full for new data.
-    #[doc(hidden)]
     fn quorum_lacks_room(&self, _group: GroupId) -> bool {
         false
     }

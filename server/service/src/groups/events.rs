@@ -185,17 +185,7 @@ impl EventHub {
         }
     }
 
-    /// Records groups that the node left before its last restart, and that continue on other nodes. Their members are unknown, so each
-    /// gets an empty membership.
-    pub fn left_before(&self, groups: impl IntoIterator<Item = GroupId>) {
-        self.record_left_groups(
-            groups
-                .into_iter()
-                .map(|group| (group, Membership::default())),
-        );
-    }
-
-    /// Does the same as [`Self::left_before`], and also records the last known members of each group.
+    /// Records groups that the node left before its last restart, and that continue on other nodes. Each has its last known members.
     pub(crate) fn record_left_groups(
         &self,
         groups: impl IntoIterator<Item = (GroupId, Membership)>,
@@ -568,7 +558,7 @@ mod tests {
         assert!(!hub.is_elsewhere(group), "it is here again");
         hub.on_events(vec![GroupEvent::Left { group }]);
         assert!(!hub.is_elsewhere(group), "its last member has left");
-        hub.left_before([group]);
+        hub.record_left_groups([(group, Membership::default())]);
         assert!(hub.is_elsewhere(group), "as the log says");
     }
 

@@ -17,7 +17,6 @@ mod parts;
 mod probe;
 pub mod records;
 pub mod route;
-#[doc(hidden)]
 pub mod snapshot_file;
 pub mod status;
 #[cfg(any(test, feature = "testing"))]
@@ -26,13 +25,3 @@ pub mod testing;
 pub use backend::{Backend, HeaderInfo};
 pub use gate::Gate;
 pub use parts::{NodeInfo, NodeParts};
-
-/// Automatic compaction of history.
-pub mod auto_compaction {
-    pub use crate::tasks::auto_compaction::compact;
-}
-
-/// Consistency checks between the replicas of a group.
-pub mod corruption {
-    pub use crate::tasks::corruption::watch;
-}

@@ -31,7 +31,7 @@ pub(super) async fn open(
         let is_shared =
             log.account().volume().capacity_bytes > 0 && is_same_file_system(&log_dir, &store_dir);
         let account = is_shared.then(|| Arc::clone(log.account()));
-        let machine = KvMachine::open_sharing(&store_dir, member, memory_bytes, account);
+        let machine = KvMachine::open_within(&store_dir, member, memory_bytes, account);
         let machine = machine.map_err(|error| NodeError::Store(error.to_string()))?;
         // Opening the store may have replaced a damaged directory with a new one, which must be private too.
         create_private_dir(&store_dir)?;

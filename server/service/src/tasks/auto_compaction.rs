@@ -80,14 +80,9 @@ impl RevisionSamples {
     }
 }
 
-/// Compacts the groups that this node leads, with `retention` as the default. Never returns. `gate` gives access to each group's log
-/// and state.
-pub async fn compact<B: Backend>(gate: Gate<B>, retention: Retention) {
-    compact_by_policy(gate, Some(retention)).await;
-}
-
-/// Works like [`compact`], but the default retention is optional. A retention in a group's *policy* (its settings in the cluster's
-/// metadata records) overrides the default.
+/// Compacts the groups that this node leads. Never returns. `gate` gives access to each group's log and state.
+///
+/// A retention in a group's *policy* (its settings in the cluster's metadata records) overrides the `default`.
 pub(crate) async fn compact_by_policy<B: Backend>(gate: Gate<B>, default: Option<Retention>) {
     let sample_interval = |retention| match retention {
         Retention::Time(kept) => (kept / SAMPLES_PER_RETENTION).max(MIN_SAMPLE_INTERVAL),

@@ -15,7 +15,7 @@ fn all_keys() -> DeleteRangeRequest {
 /// A group with stored keys, on a machine whose share of unstored changes is 1 MiB.
 fn filled() -> Bench {
     let dir = tempfile::tempdir().unwrap();
-    let machine = KvMachine::open_within(dir.path(), 1, 8 << 20).unwrap();
+    let machine = KvMachine::open_within(dir.path(), 1, 8 << 20, None).unwrap();
     let log = Vec::new();
     let mut bench = Bench { dir, machine, log };
     bench.set("a", "");

@@ -115,7 +115,7 @@ fn a_restart_an_election_a_watcher_a_snapshot_and_a_lease_that_is_not_due_load_n
 fn indexes_beyond_their_budget_are_unloaded_but_not_those_in_use() {
     let Bench { dir, machine, .. } = large();
     drop(machine);
-    let machine = KvMachine::open_within(dir.path(), 1, 100_000).unwrap();
+    let machine = KvMachine::open_within(dir.path(), 1, 100_000, None).unwrap();
     let slot = machine.inner.find_or_create_slot(GROUP);
     machine.load(GROUP).unwrap();
     assert!(machine.usage().index_bytes > 100_000);
@@ -133,7 +133,7 @@ fn indexes_beyond_their_budget_are_unloaded_but_not_those_in_use() {
 fn checkpoints_keep_unstored_changes_within_their_budget() {
     let mut bench = Bench::new();
     let dir = tempfile::tempdir().unwrap();
-    let machine = KvMachine::open_within(dir.path(), 1, 8 << 20).unwrap();
+    let machine = KvMachine::open_within(dir.path(), 1, 8 << 20, None).unwrap();
     let request = PutRequest {
         value: vec![1; 50_000].into(),
         ..put("k", "")
@@ -152,7 +152,7 @@ fn checkpoints_keep_unstored_changes_within_their_budget() {
 fn the_cache_grows_for_values_that_are_read_and_not_for_those_that_are_written() {
     let mut bench = Bench::new();
     let dir = tempfile::tempdir().unwrap();
-    bench.machine = KvMachine::open_within(dir.path(), 1, 1 << 30).unwrap();
+    bench.machine = KvMachine::open_within(dir.path(), 1, 1 << 30, None).unwrap();
     let keys = || (0..40).map(|key| Bytes::from(format!("{key}")));
     for key in keys() {
         let value = vec![1; 512 << 10].into();
@@ -187,7 +187,7 @@ fn crowded() -> (Bench, [GroupId; 5]) {
     }
     let state = restore::state_of(&bench.machine, GROUP);
     let dir = tempfile::tempdir().unwrap();
-    bench.machine = KvMachine::open_within(dir.path(), 1, 40_000).unwrap();
+    bench.machine = KvMachine::open_within(dir.path(), 1, 40_000, None).unwrap();
     bench.dir = dir;
     let groups = [1, 2, 3, 4, 5].map(GroupId);
     for group in groups {

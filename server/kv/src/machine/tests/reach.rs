@@ -206,7 +206,7 @@ fn more_memory_admits_a_larger_deletion_and_each_replica_applies_it() {
     for key in 'a'..='q' {
         small.set(key.to_string().leak(), "v");
     }
-    let large = KvMachine::open_within(dir.path(), 0, 1 << 30).unwrap();
+    let large = KvMachine::open_within(dir.path(), 0, 1 << 30, None).unwrap();
     large.apply(&small.log).unwrap();
     let from = |key| Request::DeleteRange(delete(key, "\0"));
     let error = work(&large, &from("a")).unwrap_err();
@@ -222,7 +222,7 @@ fn a_deletion_that_would_take_more_than_the_memory_is_refused() {
     for key in 'a'..='h' {
         bench.set(key.to_string().leak(), "v");
     }
-    let small = KvMachine::open_within(dir.path(), 0, 4096).unwrap();
+    let small = KvMachine::open_within(dir.path(), 0, 4096, None).unwrap();
     small.apply(&bench.log).unwrap();
     let from = |key| Request::DeleteRange(delete(key, "\0"));
     let error = work(&small, &from("a")).unwrap_err();

@@ -91,9 +91,8 @@ impl<B: Backend> AuthService<B> {
             .mode()
             .member()
             .map_or(0, |member| member.password_cost);
-        let hash = move |_: &KvMachine| {
-            Ok(password::hash_with_cost(&password, bcrypt_cost).map_err(Refusal::Auth)?)
-        };
+        let hash =
+            move |_: &KvMachine| Ok(password::hash(&password, bcrypt_cost).map_err(Refusal::Auth)?);
         self.run_hashing(group, hash).await
     }
 
@@ -202,7 +201,7 @@ impl<B: Backend> Auth for AuthService<B> {
             .and_then(|member| member.token_life)
             .unwrap_or(TOKEN_LIFE);
         let authenticating = self.run_hashing(group, move |machine| {
-            machine.authenticate_for(token_ttl, group, read_index, &name, &password)
+            machine.authenticate(token_ttl, group, read_index, &name, &password)
         });
         let (header, token) = authenticating.await?;
         let mut header = Some(header);

@@ -61,13 +61,6 @@ struct RequestOrigin {
 }
 
 impl<B: Backend> ClusterService<B> {
-    /// Creates the service, which reaches groups through `gate` and changes their members on the node of `admin`.
-    #[expect(clippy::needless_pass_by_value, reason = "a released signature")]
-    pub fn new(gate: Gate<B>, admin: Arc<AdminService>) -> Self {
-        let operations = Arc::clone(&admin.0);
-        Self { gate, operations }
-    }
-
     fn origin<T>(&self, request: &Request<T>) -> Result<RequestOrigin, Status> {
         let authority = request.extensions().get::<Authority>();
         let authority = authority.map(|Authority(name)| name.clone());

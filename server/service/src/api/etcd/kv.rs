@@ -13,7 +13,7 @@
 
 use multiraft_engine::host::Stage;
 use multiraft_engine::types::{GroupId, Index};
-use multiraft_kv::check::{check_delete, check_put, check_range, check_txn_within};
+use multiraft_kv::check::{check_delete, check_put, check_range, check_txn};
 use multiraft_kv::machine::ReadConsistency;
 use multiraft_kv::{Credentials, Refusal, command, is_in_key_order};
 use multiraft_proto::etcdserverpb::kv_server::Kv;
@@ -362,7 +362,7 @@ impl<B: Backend> Kv for KvService<B> {
     async fn txn(&self, request: Request<TxnRequest>) -> Reply<TxnResponse> {
         let (service, group, credentials) = self.enter(&request)?;
         let request = request.into_inner();
-        check_txn_within(&request, service.gate.config().max_txn_ops).map_err(refused)?;
+        check_txn(&request, service.gate.config().max_txn_ops).map_err(refused)?;
         let read =
             |is_serializable| service.read_only_txn(group, &credentials, &request, is_serializable);
         // `ReadConsistency::of` returns the consistency that a read-only transaction needs, and `None` for one that writes.

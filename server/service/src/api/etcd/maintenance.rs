@@ -61,16 +61,6 @@ pub struct MaintenanceService<B> {
 }
 
 impl<B: Backend> MaintenanceService<B> {
-    /// Creates the service. `host` must be the Raft engine whose groups `gate` serves.
-    #[expect(clippy::needless_pass_by_value, reason = "a released signature")]
-    pub fn new(gate: Gate<B>, host: Arc<Host<KvMachine>>, admin: Arc<AdminService>) -> Self {
-        Self {
-            gate,
-            host,
-            operations: Arc::clone(&admin.0),
-        }
-    }
-
     /// Returns the status of the group's local replica.
     async fn replica_status(&self, group: GroupId) -> Result<GroupStatus, Status> {
         let found = self.host.status(&[group]).await.pop();

@@ -122,7 +122,7 @@ impl HostBackend {
     /// its request.
     pub(super) fn health_for_peer(&self) -> PeerHealth {
         // `has_room` tells whether the Raft log has free disk space.
-        let disk = host::observe_disk(&self.host, || self.host.has_room());
+        let disk = host::observe_disk(&self.host);
         // `unsettled` lists the local replicas that are not in normal service, such as those without a leader.
         let mut unsettled = self.events.unsettled();
         // This node knows no leader of a group whose replica it has lost.

@@ -16,13 +16,13 @@ use crate::groups::condition::tell;
 use crate::groups::probe::Probe;
 
 /// Returns the state of the node's disk: whether it has failed, which writes still fit, and how fast it responds.
-pub(crate) fn observe_disk(host: &Host<KvMachine>, log_has_space: impl FnOnce() -> bool) -> Disk {
+pub(crate) fn observe_disk(host: &Host<KvMachine>) -> Disk {
     let machine = host.machine();
     // Each variant of `FreeSpace` names the writes that the disk still accepts. A disk that fills up passes three thresholds:
     // 1. `lacks_room_to_grow`: puts are refused, and the remaining space is a reserve for deletions.
     // 2. `lacks_room_for_shared_entries`: half of that reserve is used.
     // 3. `lacks_room`: ordinary log entries no longer fit.
-    let free_space = if machine.lacks_room() || !log_has_space() {
+    let free_space = if machine.lacks_room() || !host.has_room() {
         FreeSpace::Nothing
     } else if machine.lacks_room_for_shared_entries() {
         FreeSpace::FewDeletions

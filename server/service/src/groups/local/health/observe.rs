@@ -43,7 +43,7 @@ pub(super) fn observe(node: &NodeParts) -> Observations<'_> {
     let is_retired = backend.catalog().is_retired(node.about.node.get());
     Observations {
         has_started: false, // `NodeParts::evaluate_health` sets it
-        disk: observe_disk(&node.host, || node.host.has_room()),
+        disk: observe_disk(&node.host),
         logged_entries: node.log.durable_entries().get(),
         peers: node.transport.peers().into_keys().collect(),
         connected: node.events.connected().into_iter().collect(),
@@ -63,7 +63,6 @@ pub(super) fn observe(node: &NodeParts) -> Observations<'_> {
     }
 }
 
-#[doc(hidden)]
 impl Lookups for NodeParts {
     fn groups(&self) -> Vec<GroupId> {
         self.events.groups()
