@@ -1,5 +1,6 @@
-//! The continuous backup: its objects in a bucket, and restores from them. This crate is internal to the `multiraft` program, and
-//! none of it is public API.
+//! The continuous backup: its objects in a bucket, and restores from them.
+//!
+//! This crate is internal to the `multiraft` program, and promises no stable API.
 //!
 //! A node uploads a full copy of a group (a *base*), followed by incremental uploads (*slices*). A base and its slices form a
 //! *chain*, and a restore merges the objects of one chain.

@@ -3,8 +3,7 @@
 //! The directory is the Raft group that stores a record for the cluster, for each node and for each group. Operators send it
 //! requests ("orders"), and nodes send it reports.
 //!
-//! This crate is internal to the `multiraft` program. Items that a release has published stay compatible, and new items are
-//! `#[doc(hidden)]`.
+//! This crate is internal to the `multiraft` program, and promises no stable API.
 //!
 //! ```text
 //! orders, reports ─▶ Directory (at the leader) ─▶ Change ─▶ the directory's log ─▶ the Catalog of every node

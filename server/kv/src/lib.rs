@@ -1,5 +1,7 @@
 //! The key-value state machine. Each Raft group holds one key space with etcd's data model. This crate has no gRPC and no sockets.
 //!
+//! This crate is internal to the `multiraft` program, and promises no stable API.
+//!
 //! ```text
 //! committed entries ─▶ machine ─▶ txn ─▶ the group's memory: index of keys, leases, newest changes ─▶ reads, watchers
 //!                                             └─ rare checkpoints ─▶ store: one LSM tree for each group

@@ -1,6 +1,6 @@
 //! The planner, which decides on which nodes the voters of each group belong.
 //!
-//! This crate is internal to the `multiraft` program. Its released API stays compatible, and new items are `#[doc(hidden)]`.
+//! This crate is internal to the `multiraft` program, and promises no stable API.
 //!
 //! The planner has no clock, no I/O and no randomness. Its caller is the *directory*, the Raft group that records the cluster's
 //! nodes and groups. The caller describes the cluster with [`Planner::set_node`] and [`Planner::set_group`], and carries out the

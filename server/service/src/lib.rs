@@ -1,7 +1,6 @@
 //! A running multiraft node. [`node::Node`] starts one.
 //!
-//! **This crate is internal to `multiraft-server`.** Depend on that crate instead. Items that an earlier release made
-//! public keep working. New items are private, or hidden from the documentation.
+//! This crate is internal to the `multiraft` program, and promises no stable API.
 //!
 //! The modules are layers. Each imports only those below it in this table, and the test `layers` checks that.
 //!

@@ -6,7 +6,7 @@
 //! ```text
 //! head = 3 u8, size of the whole change u32, the encoded change with a 4-byte checksum in place of its value
 //! ```
-//! The checksum covers the whole change. A head can lack it only in a store that is not migrated yet.
+//! The checksum covers the whole change. Stored heads can lack it.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use multiraft_proto::mvccpb::KeyValue;
@@ -30,7 +30,7 @@ pub(crate) struct Head {
     pub kv: KeyValue,
     /// The size of the whole change, in bytes.
     pub bytes: usize,
-    /// The checksum of the whole change; `None` only in a store that is not migrated yet.
+    /// The checksum of the whole change; `None` if the stored head lacks it.
     pub checksum: Option<u32>,
 }
 
