@@ -17,21 +17,13 @@ const PACKAGES: [&str; 5] = [
     "v3lockpb",
 ];
 
-/// What etcd 3.7 adds to the API of 3.6. The method may be missing as long as no server has it.
-const SINCE_3_7: [&str; 3] = [
-    "field etcdserverpb.RangeStreamResponse.range_response = 1: etcdserverpb.RangeResponse",
-    "message etcdserverpb.RangeStreamResponse",
-    "method etcdserverpb.KV.RangeStream(etcdserverpb.RangeRequest) returns (stream etcdserverpb.RangeStreamResponse)",
-];
-
 #[test]
 fn the_api_is_that_of_etcd() {
     let etcd: BTreeSet<_> = include_str!("etcd_api.txt")
         .lines()
         .map(str::to_owned)
         .collect();
-    let newer = BTreeSet::from(SINCE_3_7.map(str::to_owned));
-    let ours = &our_facts() - &newer;
+    let ours = our_facts();
     let mut difference = String::new();
     for fact in etcd.symmetric_difference(&ours) {
         let side = if ours.contains(fact) { "ours" } else { "etcd" };
