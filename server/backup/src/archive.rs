@@ -27,6 +27,7 @@ pub const RECORDS_COPIES: usize = 2;
 /// One cluster's folder in a bucket.
 #[derive(Clone)]
 pub struct Archive {
+    /// The bucket that holds the folder.
     pub bucket: Arc<Bucket>,
     /// The cluster's directory id: a random number that identifies the cluster, and names the folder.
     pub directory: u64,
@@ -162,6 +163,7 @@ impl Archive {
         })
     }
 
+    /// Uploads a protobuf message as one object.
     pub fn put_message(&self, name: impl Name, message: &impl Message) -> Result<(), Error> {
         let bytes = message.encode_to_vec();
         let expected_bytes = 0; // a message is small, so the smallest part size suffices

@@ -42,6 +42,7 @@ pub struct Bucket {
     newest_upload_millis: AtomicU64,
     /// The number of requests made. Retries and further pages of a listing are not counted.
     pub requests: AtomicU64,
+    /// The size of all uploads, in bytes.
     pub uploaded_bytes: AtomicU64,
 }
 

@@ -32,6 +32,7 @@ use crate::ship::Position;
 
 /// The end of a timeline in the bucket.
 pub struct Tip {
+    /// The timeline that ends here.
     pub timeline: Timeline,
     /// The end of the last chain. `None` means that the timeline needs a base: it has none, or its chain's last object is unreadable.
     pub position: Option<Position>,

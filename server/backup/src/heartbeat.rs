@@ -39,6 +39,7 @@ pub struct Heartbeat {
     /// The time for which the node keeps backups (`--backup-keep`).
     #[prost(uint64, tag = "3")]
     pub keep_millis: u64,
+    /// The ends of the chains that the node uploads.
     #[prost(message, repeated, tag = "4")]
     pub claims: Vec<Claim>,
 }
@@ -53,12 +54,16 @@ pub struct Heartbeat {
 /// - `index` is the revision of the metadata.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct Claim {
+    /// The group's id.
     #[prost(uint32, tag = "1")]
     pub group: u32,
+    /// The number of the group's timeline.
     #[prost(uint64, tag = "2")]
     pub timeline: u64,
+    /// The revision at which the chain ends.
     #[prost(int64, tag = "3")]
     pub revision: i64,
+    /// The log index at which the chain ends.
     #[prost(uint64, tag = "4")]
     pub index: u64,
     /// The backup is known to have all changes of the group up to this time. The value 0 means that no such time is known.

@@ -26,6 +26,7 @@ pub struct Hold {
 }
 
 impl Hold {
+    /// Creates the hold for a bucket with this retention.
     pub fn new(keep: Keep) -> Self {
         Self {
             keep,

@@ -70,12 +70,14 @@ fn key_file_error(path: &Path) -> impl FnOnce(io::Error) -> Error {
 }
 
 impl Keyring {
+    /// Reads a key file.
     pub fn read(path: &Path) -> Result<Self, Error> {
         fs::read_to_string(path)
             .and_then(|text| Self::parse(&text))
             .map_err(key_file_error(path))
     }
 
+    /// Parses the text of a key file.
     pub fn parse(text: &str) -> io::Result<Self> {
         let keys = parse_lines(text)?;
         if keys.is_empty() {

@@ -37,6 +37,7 @@ use crate::time::Time;
 
 /// The name of an object.
 pub trait Name: Display + Copy + Ord {
+    /// Reverses `Display`. Returns `None` if the text is no name of this kind.
     fn parse(text: &str) -> Option<Self>;
 }
 
@@ -44,7 +45,9 @@ pub trait Name: Display + Copy + Ord {
 /// revisions. Each such event therefore begins another timeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Timeline {
+    /// The group's id.
     pub group: u32,
+    /// The timeline's number. A later timeline of the group has a higher one.
     pub number: u64,
 }
 
@@ -80,17 +83,22 @@ pub(crate) fn group_folder(group: u32) -> String {
 /// An incremental upload (slice) or a full copy (base). A base sorts after the slice that ends at the same log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
+    /// The changes since the previous object of the chain.
     Slice,
+    /// The group's whole state.
     Base,
 }
 
 /// The name of a base or a slice. Names sort in the order of the group's history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Piece {
+    /// The timeline to which the object belongs.
     pub timeline: Timeline,
+    /// The newest revision that the content includes.
     pub revision: i64,
     /// The index of the last log entry that the content includes.
     pub index: u64,
+    /// Whether the object is a base or a slice.
     pub kind: Kind,
     /// The writer's time, just after it read the content.
     pub time: Time,
@@ -104,6 +112,7 @@ impl Piece {
         (self.revision, self.index)
     }
 
+    /// Whether the object is a full copy.
     pub fn is_base(&self) -> bool {
         self.kind == Kind::Base
     }
@@ -170,6 +179,7 @@ const GENERATION_BITS: u32 = 16;
 pub struct RecordsName {
     /// The version of the records. Its first number has the timeline in its upper bits, and the generation in its lower bits.
     pub position: RecordsPosition,
+    /// The writer's time.
     pub time: Time,
 }
 
@@ -221,6 +231,7 @@ impl Display for RecordsName {
 /// The name of a heartbeat. A node overwrites its two slots in turn, so one of them is always intact.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HeartbeatName {
+    /// The writer's node id.
     pub node: u32,
     /// Which of the node's two objects this is: `false` for slot 0, and `true` for slot 1.
     pub slot: bool,
@@ -244,7 +255,9 @@ impl Display for HeartbeatName {
 /// An entry of a listing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Listed<N = Piece> {
+    /// The object's name.
     pub name: N,
+    /// The object's size in the bucket.
     pub bytes: u64,
     /// The time of the upload, by the bucket's clock.
     pub stored: Time,

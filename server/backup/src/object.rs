@@ -64,8 +64,10 @@ pub struct Header {
 /// A revision that the group's leader had shortly before the given time. Marks let a restore find the revision for a point in time.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub struct Mark {
+    /// The given time, in milliseconds since 1970.
     #[prost(uint64, tag = "1")]
     pub millis: u64,
+    /// The revision that the leader had.
     #[prost(int64, tag = "2")]
     pub revision: i64,
 }
@@ -148,7 +150,9 @@ impl Write for Encrypting<'_> {
 
 /// A reader of an object's body. It returns only authenticated bytes, and fails if the object was truncated.
 pub struct Opened {
+    /// The object's metadata.
     pub header: Header,
+    /// The id of the key that encrypts the object.
     pub key_id: u64,
     content: DeflateDecoder<Decrypting>,
 }

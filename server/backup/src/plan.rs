@@ -43,8 +43,11 @@ const PRECISION: Duration = Duration::from_secs(1);
 /// The restore point as an operator requests it. Planning resolves it to a [`Moment`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Point {
+    /// The end of the backup.
     Newest,
+    /// The state at this revision.
     Revision(i64),
+    /// The state at this time.
     At(Time),
 }
 
@@ -61,7 +64,9 @@ impl fmt::Display for Point {
 /// A position in a group's history: a revision, and a time by which the group had reached it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Moment {
+    /// The revision.
     pub revision: i64,
+    /// A time by which the group had reached the revision.
     pub time: Time,
 }
 
@@ -84,14 +89,18 @@ impl fmt::Display for Moment {
 /// A range of revisions that can all be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Range {
+    /// The oldest point of the range.
     pub first: Moment,
+    /// The newest point of the range.
     pub last: Moment,
 }
 
 /// The objects that restore one point.
 #[derive(Debug, Clone)]
 pub struct Plan {
+    /// The timeline that has the objects.
     pub timeline: Timeline,
+    /// The point that the objects restore.
     pub moment: Moment,
     /// Whether the marks after `moment` are lost, so that the group may have had a later revision at the requested time.
     pub is_approximate: bool,

@@ -31,6 +31,7 @@ const MAX_LOSSES: usize = 4;
 pub struct Wanted {
     /// All groups that the tenant has had, the newest last.
     pub groups: Vec<u32>,
+    /// The requested restore point.
     pub point: Point,
     /// The timeline to restore from. `None` allows any.
     pub timeline: Option<u64>,

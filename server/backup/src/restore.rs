@@ -73,6 +73,7 @@ pub struct Verdict {
     pub complete: Option<Time>,
     /// The ids of the encryption keys that the objects use.
     pub key_ids: BTreeSet<u64>,
+    /// The faults that were found.
     pub errors: Vec<Error>,
 }
 

@@ -116,7 +116,9 @@ impl Position {
 
 /// The data and metadata of one upload.
 pub struct Shipment {
+    /// The timeline that gets the objects.
     pub timeline: Timeline,
+    /// The group's state that is uploaded.
     pub cut: Cut,
     /// The time just after the cut was taken.
     pub time: Time,

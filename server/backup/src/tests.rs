@@ -262,7 +262,7 @@ impl Bench {
         import(
             (Cursor::new(&file), file.len() as u64 - 32),
             [0; 32],
-            0,
+            multiraft_kv::backup::Bump::default(),
             &mut state,
         )
         .unwrap();

@@ -22,10 +22,12 @@ impl Time {
         Self(millis(multiraft_kv::clock::agreed()) + 1)
     }
 
+    /// Returns the time that has passed since this one, or zero if this one is in the future.
     pub fn elapsed(self) -> Duration {
         Duration::from_millis(Self::now().0.saturating_sub(self.0))
     }
 
+    /// Returns the time that is `duration` earlier, but not before 1970.
     #[must_use]
     pub fn minus(self, duration: Duration) -> Self {
         Self(self.0.saturating_sub(millis(duration)))

@@ -19,7 +19,9 @@ static PEERS: RwLock<Vec<Reading>> = RwLock::new(Vec::new());
 pub struct Reading {
     /// The time that the peer's clock showed, since 1970.
     pub shown: Duration,
+    /// When this node sent its request.
     pub requested_at: Instant,
+    /// When the response arrived.
     pub responded_at: Instant,
 }
 

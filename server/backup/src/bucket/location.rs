@@ -30,7 +30,14 @@ pub enum Retries {
 /// Where a bucket is: in S3, or in a local directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Location {
-    S3 { bucket: String, prefix: Path },
+    /// A bucket of a service with S3's API.
+    S3 {
+        /// The bucket's name.
+        bucket: String,
+        /// The path below which the objects lie.
+        prefix: Path,
+    },
+    /// A local directory.
     Directory(PathBuf),
 }
 
@@ -68,7 +75,9 @@ impl FromStr for Location {
 /// The settings needed to open a bucket, apart from the `AWS_*` environment variables.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Access {
+    /// Where the objects are.
     pub location: Location,
+    /// The file with the keys that encrypt the objects.
     pub key_file: PathBuf,
     /// Whether credentials may be requested from the cloud's metadata service.
     pub allows_instance_credentials: bool,

@@ -41,7 +41,9 @@ const ATTEMPTS: usize = 3;
 pub struct Request {
     /// The time to restore to. `None` restores the newest backed-up state of each tenant.
     pub at: Option<Time>,
+    /// Whether to report what would be restored, and change nothing.
     pub dry_run: bool,
+    /// How to reach the target cluster's nodes.
     pub options: Options,
 }
 

@@ -45,6 +45,7 @@ const PART_BYTES: usize = 256 << 10;
 
 /// The command's arguments.
 pub struct Request {
+    /// The group whose tenant is restored.
     pub group: GroupRef,
     /// The restore point, and optionally its timeline. A new timeline begins at each quorum recovery or rollback of the group.
     pub point: (Point, Option<u64>),
@@ -52,6 +53,7 @@ pub struct Request {
     pub clone: Option<String>,
     /// Whether to replace the tenant's data even if the bucket may lack its last writes.
     pub force: bool,
+    /// Whether to report what would be restored, and change nothing.
     pub dry_run: bool,
 }
 

@@ -40,6 +40,7 @@ pub type Printer = fn(&str);
 
 /// Where a command finds a backup.
 pub struct Location {
+    /// The settings that open the bucket.
     pub access: Access,
     /// The cluster's directory id, if the user has given one.
     pub directory: Option<u64>,

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use multiraft_proto::cluster::{AdoptRequest, AdoptResponse, InitRequest};
 use multiraft_proto::node::MemberConfig;
-use tonic::Code;
 use tonic::transport::Uri;
 
 use super::Directory;

@@ -26,7 +26,9 @@ const EXTRA_SEARCH_TARGETS: usize = 2;
 /// The node's last successful report to the directory's leader.
 #[derive(Debug, Clone, Copy)]
 pub struct Contact {
+    /// The leader that has responded.
     pub leader: NodeId,
+    /// That leader's term.
     pub term: u64,
     /// When the report was sent. The time of receipt is not used, because a response can wait in the socket of a paused process.
     pub at: Duration,

@@ -64,6 +64,7 @@ const SETTLING_ELECTIONS: u32 = 3;
 /// The settings that do not change while a node runs.
 #[derive(Debug, Clone, Copy)]
 pub struct Settings {
+    /// This node's id.
     pub node: NodeId,
     /// The election timeout, but at least a second.
     pub election_time: Duration,
@@ -110,7 +111,9 @@ pub enum Action {
 #[derive(Debug)]
 #[must_use = "later steps wait for the outcomes of the actions"]
 pub struct Step {
+    /// The node's conclusions after the step.
     pub verdicts: Arc<Verdicts>,
+    /// The actions that the caller must carry out.
     pub actions: Vec<Action>,
 }
 
@@ -151,6 +154,7 @@ pub struct Health {
 }
 
 impl Health {
+    /// Creates the state of a node that has just started.
     pub fn new(settings: Settings) -> Self {
         Self {
             settings,

@@ -41,6 +41,7 @@ pub const ROUND_PERIOD: Duration = Duration::from_millis(200);
 const MAX_ROUND_TIME: Duration = Duration::from_secs(1);
 /// The bounds of the interval at which the leader compares its records with those of silent nodes (see `Leader::next_comparison`).
 const MIN_COMPARE_INTERVAL: Duration = Duration::from_secs(1);
+/// The upper bound of that interval.
 pub const MAX_COMPARE_INTERVAL: Duration = Duration::from_secs(16);
 
 /// The leadership, the version of the copy, and the clocks of the leader's node. The caller passes them to each step.
@@ -59,7 +60,12 @@ pub struct View {
 pub enum Input {
     /// The first input: all records in the directory's log, and those of the node's copy. The log must be read after earlier
     /// leaders can no longer write to it.
-    Loaded { log: Records, copy: Records },
+    Loaded {
+        /// The records in the directory's log.
+        log: Records,
+        /// The records in the node's copy.
+        copy: Records,
+    },
     /// A round of the planner, which began at this monotonic time.
     Round(Duration),
     /// An operator's request.
@@ -288,6 +294,7 @@ impl Leader {
         (nodes, self.compare_interval)
     }
 
+    /// Returns the directory's state at this leader.
     pub fn directory(&self) -> &Directory {
         &self.directory
     }

@@ -26,6 +26,7 @@ pub fn is_same_machine(one: &NodeRecord, other: &NodeRecord) -> bool {
 /// The state that a blank seat reports while it waits for a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Waiting {
+    /// The seat's number.
     pub seat: u32,
     /// Whether the operator has asked the seat to create the cluster. This is unrelated to a Raft election. A seat sets this flag
     /// before it queries the other seats.

@@ -26,11 +26,10 @@ use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::shard::GroupStatus;
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId};
-use multiraft_kv::command::{Request, encode_command};
 use multiraft_kv::fence;
 use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::{GroupRecord, Sighting, Voter};
-use multiraft_proto::kv_command::{Fence, GroupName};
+use multiraft_proto::kv_command::Fence;
 
 use super::follow::GroupUpdate;
 use super::recovery::{epoch, is_purged_tenant, shows_unrecorded_recovery};
@@ -39,8 +38,9 @@ use crate::{
     Catalog, FIRST_GROUP_ID, address, directory_group, is_directory, members, position, same_group,
 };
 
-/// The minimum and maximum interval between two steps of a task. The interval grows while the record stays the same.
+/// The minimum interval between two steps of a task. The interval grows while the record stays the same.
 pub const MIN_STEP_PAUSE: Duration = Duration::from_millis(10);
+/// The maximum interval between two steps of a task.
 pub const MAX_STEP_PAUSE: Duration = Duration::from_millis(500);
 /// The time limit of one attempt to join. A replica that is catching up continues between attempts.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,8 +52,11 @@ const ABSENCE_REPORT_DELAY: Duration = Duration::from_secs(5);
 /// A group's name, port and fence according to its own log. They may differ from its record.
 #[derive(Debug, Clone, Default)]
 pub struct LoggedSettings {
+    /// The group's name; empty if it has none.
     pub name: String,
+    /// The group's dedicated port; 0 if it has none.
     pub port: u32,
+    /// The group's newest fence.
     pub fence: Option<Fence>,
 }
 
@@ -67,7 +70,9 @@ pub trait Replicas {
     fn has_left(&self, group: GroupId) -> bool;
     /// Whether the replica has stopped because a quorum recovery has left it out.
     fn is_outcast(&self, group: GroupId) -> bool;
+    /// Returns the settings that the group's own log has recorded.
     fn logged(&self, group: GroupId) -> LoggedSettings;
+    /// Whether this node has a connection to the peer.
     fn is_connected(&self, peer: NodeId) -> bool;
     /// Whether a voter is reachable and makes progress. See [`Verdicts::is_working`](super::health::Verdicts::is_working).
     fn is_working(&self, group: GroupId, voter: NodeId) -> bool;
@@ -77,10 +82,13 @@ pub trait Replicas {
 
 /// The state of a node at one moment, from which the steward decides.
 pub struct Steward<'a> {
+    /// This node's id.
     pub node: NodeId,
+    /// This node's copy of the directory's records.
     pub catalog: &'a Catalog,
     /// Whether the directory's leader has just confirmed that the catalog is current.
     pub is_catalog_current: bool,
+    /// This node's replicas.
     pub replicas: &'a dyn Replicas,
 }
 
@@ -117,6 +125,7 @@ enum Need {
 /// The node's next action for a group.
 #[derive(Debug)]
 pub enum Action {
+    /// Do nothing until the next step.
     Wait,
     /// Create the replica as an initial member.
     Bootstrap(Membership),
@@ -128,6 +137,7 @@ pub enum Action {
     Propose(Bytes),
     /// Propose a membership change. If it is refused, report the update to the directory.
     Change(Box<ConfChange>, Option<GroupUpdate>),
+    /// Transfer the leadership to this node.
     TransferLeadership(NodeId),
     /// Report this update to the directory.
     Report(GroupUpdate),

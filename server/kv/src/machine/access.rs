@@ -16,7 +16,7 @@ use multiraft_proto::etcdserverpb::ResponseHeader;
 use super::load::KeyIndex;
 use super::reads::check_applied;
 use super::{KvMachine, Memory};
-use crate::auth::{Auth, AuthRefusal, Caller, Credentials, Guard, Need, TOKEN_LIFE, password};
+use crate::auth::{Auth, AuthRefusal, Caller, Credentials, Guard, Need, password};
 use crate::command::Request;
 use crate::error::{KvError, Refusal};
 use crate::group::Group;

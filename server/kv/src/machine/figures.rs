@@ -14,7 +14,9 @@ pub(super) const SLOW_APPLY: Duration = Duration::from_millis(100);
 /// A group's operation counters. They start at zero whenever this node creates the group or reads it from the store.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Activity {
+    /// The number of applied puts.
     pub puts: u64,
+    /// The number of deleted keys.
     pub deletions: u64,
     /// The number of batches of entries that took longer than `SLOW_APPLY` to apply.
     pub slow_applies: u64,
@@ -23,6 +25,7 @@ pub struct Activity {
 /// A group's counters, number of keys, and range of readable revisions.
 #[derive(Debug, Clone, Copy)]
 pub struct Figures {
+    /// The group's counters.
     pub activity: Activity,
     /// The number of keys, including deleted ones until their compaction; `None` if the group's index of keys is not in memory.
     pub keys: Option<u64>,

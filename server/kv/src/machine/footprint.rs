@@ -22,6 +22,7 @@ use crate::error::StoreError;
 /// The estimated memory of a group's index and leases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Footprint {
+    /// The group's id.
     pub group: GroupId,
     /// The bytes that are in memory now.
     pub resident_bytes: u64,

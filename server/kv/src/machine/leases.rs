@@ -29,7 +29,6 @@ use super::reads::check_applied;
 use crate::command::{Request, encode_command};
 use crate::error::KvError;
 use crate::group::Group;
-use crate::lease::Lease;
 use crate::lease::checkpoint::LeaseCheckpoint;
 use crate::lease::clock::Tenure;
 

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use multiraft_proto::console::{
-    Activity, GroupLoad, GroupMap, Health, Node, OverviewResponse, Report, Series,
+    Activity, GroupLoad, GroupMap, Health, Node, OverviewResponse, Report,
 };
 
 pub use multiraft_server_cluster::is_directory;
@@ -239,6 +239,8 @@ fn combine(
 
 #[cfg(test)]
 mod tests {
+    use multiraft_proto::console::Series;
+
     use super::Health::{Degraded, Healthy, Lagging, NoLeader};
     use super::*;
 

@@ -163,7 +163,6 @@ impl Table {
 #[cfg(test)]
 mod tests {
     use multiraft_proto::console::{Health, Node};
-    use prost::Message;
 
     use super::super::merge::{overview, pack};
     use super::*;

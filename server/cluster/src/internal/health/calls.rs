@@ -42,6 +42,7 @@ impl Calls {
         self.last_slow_at.insert((group, member), now);
     }
 
+    /// Records a call to a member of the group that has failed.
     pub fn on_failure(&mut self, now: Duration, group: GroupId, member: NodeId) {
         let ongoing = self
             .streaks
@@ -55,6 +56,7 @@ impl Calls {
         self.streaks.insert(group, streak);
     }
 
+    /// Records a successful call, which ends the group's streak of failures.
     pub fn on_success(&mut self, group: GroupId) {
         self.streaks.remove(&group);
     }

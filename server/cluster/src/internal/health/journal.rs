@@ -26,9 +26,11 @@ pub enum Change {
     Condition(Condition),
     /// The reason why the node fails its readiness check, or `None` if it passes.
     Readiness(Option<Unready>),
+    /// The new state of a peer.
     Peer(NodeId, PeerState),
     /// The groups that are now in the topic's state. An empty set means that all groups have left that state.
     Groups(Topic, BTreeSet<GroupId>),
+    /// A summary of the recent changes of the groups' leaders.
     Leaders(Elections),
 }
 

@@ -55,6 +55,7 @@ pub struct Observations<'a> {
     pub failing_calls: BTreeMap<GroupId, NodeId>,
     /// The inputs that have arrived since the last step, in order.
     pub inputs: Vec<Input>,
+    /// The queries that a step makes only when it needs their results.
     pub lookups: &'a dyn Lookups,
 }
 
@@ -64,7 +65,9 @@ pub trait Lookups {
     fn groups(&self) -> Vec<GroupId>;
     /// Returns the groups that this node leads.
     fn led(&self) -> Vec<GroupId>;
+    /// Returns the state of the group's local replica.
     fn replica(&self, group: GroupId) -> Replica;
+    /// Returns the group's members, if this node knows them.
     fn members(&self, group: GroupId) -> Option<Configuration>;
     /// Returns a sample of the other nodes that the directory lists. This node would forward client calls to them.
     fn recorded_nodes(&self) -> BTreeSet<NodeId>;
@@ -77,6 +80,7 @@ pub trait Lookups {
 /// The voters in a group's record.
 #[derive(Debug, Clone)]
 pub struct RecordedVoters {
+    /// The voters' nodes.
     pub voters: BTreeSet<NodeId>,
     /// Whether the group has as many voters as it should have.
     pub is_complete: bool,
@@ -115,8 +119,11 @@ pub enum Input {
 /// The state of the disk, as the log and the store report it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Disk {
+    /// Whether the log or the store has failed, so that the node serves nothing.
     pub has_failed: bool,
+    /// The writes that still fit.
     pub free_space: FreeSpace,
+    /// How fast the disk responds.
     pub pace: Pace,
 }
 
@@ -137,6 +144,7 @@ pub enum FreeSpace {
 /// The latency of a disk's writes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Pace {
+    /// Writes complete in time.
     #[default]
     Normal,
     /// A recent write has come near the time limit.
@@ -161,6 +169,7 @@ pub enum Condition {
 }
 
 impl Disk {
+    /// Returns the node's condition that follows from this state.
     pub fn condition(self) -> Condition {
         if self.has_failed {
             Condition::Failed
@@ -175,6 +184,7 @@ impl Disk {
         }
     }
 
+    /// Whether the disk is too full for new data.
     pub fn refuses_puts(self) -> bool {
         self.free_space != FreeSpace::Puts
     }
@@ -266,8 +276,11 @@ pub enum Admission {
 /// The state of one replica at one moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Replica {
+    /// Whether the replica has a state, and has caught up.
     pub standing: Standing,
+    /// The leader that the replica knows.
     pub leader: Option<NodeId>,
+    /// Whether this member has the CORRUPT alarm.
     pub is_corrupt: bool,
 }
 
@@ -289,21 +302,28 @@ pub enum Standing {
 /// A group as its leader sees it.
 #[derive(Debug, Clone)]
 pub struct LedGroup {
+    /// The group's id.
     pub group: GroupId,
+    /// The group's members.
     pub members: Configuration,
+    /// The leader's commit index.
     pub commit: Index,
     /// The leader's last log index.
     pub last: Index,
+    /// The progress of the other members.
     pub followers: Vec<Follower>,
 }
 
 /// A follower of a [`LedGroup`].
 #[derive(Debug, Clone, Copy)]
 pub struct Follower {
+    /// The follower's node.
     pub node: NodeId,
+    /// The follower's match index.
     pub matched: Index,
     /// Whether messages reach the follower, as far as the leader knows.
     pub is_reached: bool,
+    /// Whether the follower can catch up only from a snapshot.
     pub needs_snapshot: bool,
 }
 

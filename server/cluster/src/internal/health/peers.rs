@@ -33,6 +33,7 @@ const MAX_FAILED_PROBES: u32 = 3;
 /// The kind of request that is sent to a peer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum CheckKind {
+    /// A request for the peer's health. It is padded, and so is its response.
     #[default]
     Health,
     /// The smallest request, with an empty response.
@@ -40,6 +41,7 @@ pub enum CheckKind {
 }
 
 impl CheckKind {
+    /// Returns the request that makes this check.
     pub fn request(self) -> PeerRequest {
         match self {
             Self::Health => PeerRequest {

@@ -43,6 +43,7 @@ const UNCOMMITTED_GRACE_TIME: Duration = Duration::from_secs(3);
 pub enum Scope {
     /// The groups in which a member lacks committed entries.
     Lagging,
+    /// All groups that this node leads.
     All,
 }
 

@@ -29,7 +29,9 @@ use crate::internal::route::Fitness;
 /// A node's conclusions about itself, its peers and its groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verdicts {
+    /// This node's id.
     pub node: NodeId,
+    /// The state of this node's disk.
     pub disk: Disk,
     /// The reason why the node fails its readiness check, if it does.
     pub unready: Option<Unready>,
@@ -140,6 +142,7 @@ impl Verdicts {
         }
     }
 
+    /// Returns the node's condition, which follows from the state of its disk.
     pub fn condition(&self) -> Condition {
         self.disk.condition()
     }

@@ -33,7 +33,6 @@ use tonic::{Request, Response, Status};
 use self::reach::GroupSelection;
 use super::LINEARIZABLE;
 use crate::api::Reply;
-use crate::api::admin::AdminService;
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::convert::role_of;

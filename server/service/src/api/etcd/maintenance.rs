@@ -36,7 +36,6 @@ use tonic::{Request, Response, Status};
 use super::{LINEARIZABLE, SERIALIZABLE};
 use crate::admission::{Cost, Lane};
 use crate::api::Reply;
-use crate::api::admin::AdminService;
 use crate::config::Role;
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
