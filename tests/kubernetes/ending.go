@@ -56,7 +56,7 @@ func eventStore(endpoints []string, prefix string) (storage.Interface, factory.D
 	config.Transport.ServerList, config.Transport.EgressLookup = endpoints, lookup
 	config.CompactionInterval = compactionInterval // as the servers: they are one
 	store, stop, err := factory.Create(*config.ForResource(schema.GroupResource{Resource: "events"}),
-		func() runtime.Object { return &corev1.Event{} }, func() runtime.Object { return &corev1.EventList{} }, "/events")
+		func() runtime.Object { return &corev1.Event{} }, func() runtime.Object { return &corev1.EventList{} }, nil, "/events")
 	check(err)
 	return store, stop
 }

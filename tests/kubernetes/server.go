@@ -52,7 +52,7 @@ func startServer(ctx context.Context, endpoints []string, prefix string, isCache
 	namer := openapinamer.NewDefinitionNamer(apiserver.Scheme, scheme.Scheme)
 	generic.OpenAPIConfig = genericapiserver.DefaultOpenAPIConfig(definitions, namer)
 	generic.OpenAPIV3Config = genericapiserver.DefaultOpenAPIV3Config(definitions, namer)
-	resources := options.NewCRDRESTOptionsGetter(*parts.Etcd, generic.ResourceTransformers, generic.StorageObjectCountTracker)
+	resources := options.NewCRDRESTOptionsGetter(*parts.Etcd, generic.ResourceTransformers, generic.StorageCompressionRules, generic.StorageObjectCountTracker)
 	config := apiserver.Config{
 		GenericConfig: generic,
 		ExtraConfig:   apiserver.ExtraConfig{CRDRESTOptionsGetter: resources},
