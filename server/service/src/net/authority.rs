@@ -1,4 +1,4 @@
-//! Accepts the `:authority` values of legacy clients, which are not valid URI authorities.
+//! Accepts the `:authority` values of some etcd clients, which are not valid URI authorities.
 //!
 //! ```text
 //! etcd 3.4       http://orders.localhost:2379

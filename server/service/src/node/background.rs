@@ -33,7 +33,7 @@ pub(super) fn spawn_background(
     if let Some(certificates) = node.certificates.clone() {
         tasks.spawn_boxed(certificates.renew_forever());
     }
-    tasks.spawn_boxed(auto_compaction::compact_by_policy(
+    tasks.spawn_boxed(auto_compaction::compact(
         node.gate.clone(),
         config.retention,
     ));

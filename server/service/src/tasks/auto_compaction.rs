@@ -83,7 +83,7 @@ impl RevisionSamples {
 /// Compacts the groups that this node leads. Never returns. `gate` gives access to each group's log and state.
 ///
 /// A retention in a group's *policy* (its settings in the cluster's metadata records) overrides the `default`.
-pub(crate) async fn compact_by_policy<B: Backend>(gate: Gate<B>, default: Option<Retention>) {
+pub(crate) async fn compact<B: Backend>(gate: Gate<B>, default: Option<Retention>) {
     let sample_interval = |retention| match retention {
         Retention::Time(kept) => (kept / SAMPLES_PER_RETENTION).max(MIN_SAMPLE_INTERVAL),
         Retention::Revisions(_) => SAMPLE_INTERVAL_FOR_REVISION_COUNT,
@@ -105,7 +105,7 @@ fn retention_of(policy: Policy, default: Option<Retention>) -> Option<Retention>
     }
 }
 
-/// The loop of [`compact_by_policy`]. `sample_interval` gives the time between two samples for a retention.
+/// The loop of [`compact`]. `sample_interval` gives the time between two samples for a retention.
 async fn compaction_loop<B: Backend>(
     gate: Gate<B>,
     default: Option<Retention>,

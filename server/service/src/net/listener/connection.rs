@@ -52,7 +52,7 @@ pub(crate) struct Connection {
     frame_limiter: Option<FrameLimiter>,
     /// Splits a burst of received HTTP/2 frames into batches, which are read one at a time.
     pacer: Option<Pacer>,
-    /// Rewrites the invalid `:authority` headers that legacy clients send.
+    /// Rewrites the invalid `:authority` headers that some etcd clients send.
     escaper: Option<Escaper>,
     /// Whether the client's address opens connections faster than its rate limit allows.
     is_throttled: bool,
