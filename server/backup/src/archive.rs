@@ -204,7 +204,7 @@ impl Archive {
     }
 
     #[cfg(test)]
-    pub fn put_records(&self, records: &Records, term: u64) -> Result<RecordsName, Error> {
+    pub(crate) fn put_records(&self, records: &Records, term: u64) -> Result<RecordsName, Error> {
         self.put_records_on(0, records, term)
     }
 

@@ -181,7 +181,7 @@ impl Archive {
     }
 
     #[cfg(test)]
-    pub fn position(&self, lowest: Timeline) -> Result<Option<Position>, Error> {
+    pub(crate) fn position(&self, lowest: Timeline) -> Result<Option<Position>, Error> {
         Ok(self.tip(lowest)?.position)
     }
 
