@@ -2,10 +2,12 @@
 //!
 //! The load is a closed loop: each worker starts a call when its previous call has ended.
 
+use std::ffi::OsStr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use clap::{Args, ValueEnum, value_parser};
+use clap::builder::{EnumValueParser, PossibleValue, TypedValueParser};
+use clap::{Arg, Args, Command, ValueEnum, value_parser};
 use hdrhistogram::Histogram;
 use multiraft_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use multiraft_server_client::{Client, GroupRef, Options};
@@ -35,7 +37,7 @@ pub struct KvBenchArgs {
     #[arg(long, env = "MULTIRAFT_GROUP", value_parser = |text: &str| text.parse::<GroupRef>().map_err(|error: Status| error.message().to_owned()))]
     group: Option<GroupRef>,
     /// The calls to measure, one after the other.
-    #[arg(long, value_delimiter = ',', default_value = "put,get")]
+    #[arg(long, value_delimiter = ',', default_value = "put,get", value_parser = CallParser)]
     calls: Vec<Call>,
     /// The number of calls in flight. A list, such as 1,64, measures each number.
     ///
@@ -65,6 +67,29 @@ enum Call {
     Put,
     /// A linearizable get of one key.
     Get,
+}
+
+/// Parses a [`Call`] that may have spaces around it, as each item of a list may.
+#[derive(Clone)]
+struct CallParser;
+
+impl TypedValueParser for CallParser {
+    type Value = Call;
+
+    fn parse_ref(
+        &self,
+        command: &Command,
+        flag: Option<&Arg>,
+        value: &OsStr,
+    ) -> Result<Call, clap::Error> {
+        let value = value.to_str().map_or(value, |text| text.trim().as_ref());
+        EnumValueParser::<Call>::new().parse_ref(command, flag, value)
+    }
+
+    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
+        let calls = Call::value_variants().iter();
+        Some(Box::new(calls.filter_map(Call::to_possible_value)))
+    }
 }
 
 /// The result for one kind of call and one number of calls in flight.
