@@ -28,7 +28,7 @@ ELSEWHERE = {
     "sizing": "runbook.py",
     "monitoring": "runbook.py",
     "upgrade": "runbook.py",
-    "stop all nodes, upgrade them": "upgrade.py",
+    "To connect them": "upgrade.py",
     "Raise it: add": "server/tests, the reload of settings",
     "Check the time synchronisation": "the campaign's wrong clocks",
     "clocks-differ": "the campaign's wrong clocks",
