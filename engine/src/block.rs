@@ -45,7 +45,7 @@ const FLAG_CONF_CHANGE: u32 = 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum EntryKind {
-    /// A command of the state machine. A leader of release 0.4.0 or earlier also logs an empty one in place of a refused
+    /// A command of the state machine. A stored log can also hold an empty one in place of a refused
     /// configuration change.
     Normal = 0,
     /// An empty entry. A new leader appends one to commit the entries of earlier terms (Raft §5.4.2, §8). A leader also appends one

@@ -1,35 +1,30 @@
 //! The description of a replica: the metadata that a node's log stores for a group, besides its entries and its hard state.
 //!
-//! A description has the replica's lifecycle stage (its `Standing`) and the group's membership. At startup, a node restores each
-//! replica from that replica's description.
+//! At startup, a node restores each replica from that replica's description.
 //!
-//! The encoded form can also carry *notes*: optional fields of the encoded membership, which earlier releases skip. They are not
-//! fields of [`Description`]. Two notes record activities that a restart must resume:
-//! - A *rejoin*: the replica has lost data, and joins its group again with a given role and address.
-//! - An *export*: the replica is stopped until its data has been saved to a file, and is deleted afterwards.
+//! ```text
+//! u8 version | u8 standing | u8 is witness | u8 is exporting
+//! barrier:  u8 flag | u64 term, u64 index, if set
+//! rejoin:   u8 flag | the role and the address, if set
+//! the lineage | the membership
+//! ```
+//! All integers are little endian. [`crate::migrate`] reads the versions below [`ENCODING_VERSION`].
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
 )]
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::compat::notes::Note;
-use crate::raft::membership::{Member, Membership, MembershipError};
-use crate::types::NodeId;
+use crate::migrate;
+use crate::raft::extensions::lineage::Lineage;
+use crate::raft::membership::{
+    Member, Membership, MembershipError, put_member, put_option, take_flag, take_member,
+    take_option,
+};
+use crate::types::{Index, NodeId, Term};
 
-/// The first byte of an encoded description. Older logs stored only a membership, which starts with a different byte. `decode`
-/// checks this byte, because it could otherwise misread such a membership as the description of a replica that has left.
-const ENCODING_VERSION: u8 = 1;
-/// The size of the version and the standing, which precede the membership.
-const HEADER_BYTES: usize = 2;
-// The encodings of the variants of `Standing`.
-const MEMBER: u8 = 1;
-const JOINING: u8 = 2;
-const LEFT: u8 = 3;
-const LOST: u8 = 4;
-/// The bit that marks a witness, which votes but stores no state. It shares a byte with the encoded `Standing`.
-const WITNESS: u8 = 0x10;
+const ENCODING_VERSION: u8 = 2;
 
 /// The lifecycle stage of a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,12 +46,25 @@ pub enum Standing {
     ///
     /// Its term, vote and membership are the last readable ones, and may be outdated. It counts for no quorum until the group has
     /// removed it and it has joined again.
-    Lost,
+    Quarantined,
 }
 
 impl Standing {
-    /// A more descriptive alias for `Lost`. That variant cannot be renamed, because it is public API.
-    pub(crate) const QUARANTINED: Self = Self::Lost;
+    fn code(self) -> u8 {
+        match self {
+            Self::Member => 1,
+            Self::Joining => 2,
+            Self::Left => 3,
+            Self::Quarantined => 4,
+        }
+    }
+
+    pub(crate) fn from_code(code: u8) -> Result<Self, MembershipError> {
+        let all = [Self::Member, Self::Joining, Self::Left, Self::Quarantined];
+        all.into_iter()
+            .find(|standing| standing.code() == code)
+            .ok_or(MembershipError::Malformed)
+    }
 }
 
 /// The metadata of a replica, as the node's log stores it.
@@ -71,15 +79,35 @@ pub struct Description {
     pub is_witness: bool,
     /// The group's members.
     pub membership: Membership,
+    /// The marks by which the replica compares its log with a peer's.
+    pub lineage: Lineage,
+    /// The barrier of a joining witness, which must survive a restart (`raft/extensions/barrier.rs`).
+    pub barrier: Option<(Term, Index)>,
+    /// The role and address with which the replica joins its group again after a loss of data. A restart resumes that rejoin.
+    pub rejoin_target: Option<Member>,
+    /// Whether the replica is stopped until its data has been saved to a file. It is deleted afterwards.
+    pub is_exporting: bool,
 }
 
 impl Description {
+    /// Returns the description of a replica that is no witness, and has nothing stored besides its membership.
+    pub fn new(standing: Standing, membership: Membership) -> Self {
+        Self {
+            standing,
+            is_witness: false,
+            membership,
+            lineage: Lineage::default(),
+            barrier: None,
+            rejoin_target: None,
+            is_exporting: false,
+        }
+    }
+
     /// Returns the description of `node`'s replica as a member of a group with this membership.
     pub fn member(membership: Membership, node: NodeId) -> Self {
         Self {
-            standing: Standing::Member,
             is_witness: membership.configuration().witnesses.contains(&node),
-            membership,
+            ..Self::new(Standing::Member, membership)
         }
     }
 
@@ -87,83 +115,54 @@ impl Description {
     ///
     /// The membership is empty if `last` is `None` or cannot be decoded.
     pub fn lost(last: Option<&[u8]>) -> Self {
-        let last = last.and_then(|bytes| Self::decode(bytes).ok());
-        Self {
-            standing: Standing::QUARANTINED,
-            is_witness: last.as_ref().is_some_and(|last| last.is_witness),
-            membership: last.map_or_default(|last| last.membership),
+        match last.and_then(|bytes| Self::decode(bytes).ok()) {
+            Some(last) => Self {
+                is_witness: last.is_witness,
+                lineage: last.lineage,
+                ..Self::new(Standing::Quarantined, last.membership)
+            },
+            None => Self::new(Standing::Quarantined, Membership::default()),
         }
     }
 
-    /// Returns the bytes that the log stores: a version byte, a byte for the standing and the witness flag, and the membership.
+    /// Returns the bytes that the log stores.
     pub fn encode(&self) -> Bytes {
-        self.encode_with_rejoin(None)
-    }
-
-    /// Returns the role and address that [`Self::encode_with_rejoin`] has stored in these bytes, if any.
-    pub(crate) fn rejoin_target(bytes: &[u8]) -> Option<Member> {
-        let [_version, _standing, membership @ ..] = bytes else {
-            return None;
-        };
-        Note::Rejoin.find(membership)
-    }
-
-    /// Whether this encoded description has the note that [`Self::with_export_note`] adds.
-    pub(crate) fn is_exporting(bytes: &[u8]) -> bool {
-        let membership = bytes.get(HEADER_BYTES..).unwrap_or_default();
-        Note::Exporting.find(membership).is_some()
-    }
-
-    /// Returns the `encoded` description with a note that the replica waits for its export.
-    pub(crate) fn with_export_note(encoded: &Bytes) -> Bytes {
-        let membership = Note::Exporting.add_text(encoded.slice(HEADER_BYTES..), String::new());
-        [encoded.slice(..HEADER_BYTES), membership].concat().into()
-    }
-
-    /// Encodes like [`Self::encode`]. If `rejoin_as` is set, its role and address are stored in a rejoin note.
-    pub(crate) fn encode_with_rejoin(&self, rejoin_as: Option<&Member>) -> Bytes {
-        let membership_bytes = self.membership.encode();
-        // A membership without members cannot carry a note, and is stored without it.
-        let with_rejoin_note =
-            rejoin_as.and_then(|member| Note::Rejoin.add(&membership_bytes, member.clone()));
         let mut out = BytesMut::new();
         out.put_u8(ENCODING_VERSION);
-        let standing = match self.standing {
-            Standing::Member => MEMBER,
-            Standing::Joining => JOINING,
-            Standing::Left => LEFT,
-            Standing::Lost => LOST,
-        };
-        out.put_u8(if self.is_witness {
-            standing | WITNESS
-        } else {
-            standing
+        out.put_u8(self.standing.code());
+        out.put_u8(self.is_witness.into());
+        out.put_u8(self.is_exporting.into());
+        put_option(&mut out, self.barrier, |out, (term, index)| {
+            out.put_u64_le(term.0);
+            out.put_u64_le(index.0);
         });
-        out.put_slice(&with_rejoin_note.unwrap_or(membership_bytes));
+        put_option(&mut out, self.rejoin_target.as_ref(), put_member);
+        self.lineage.put(&mut out);
+        out.put_slice(&self.membership.encode());
         out.freeze()
     }
 
-    /// Decodes the result of [`Description::encode`].
+    /// Reads what [`Description::encode`] wrote, in any version.
     ///
     /// # Errors
     /// The bytes are not a valid description.
-    pub fn decode(bytes: &[u8]) -> Result<Self, MembershipError> {
-        let [ENCODING_VERSION, standing_and_witness, membership @ ..] = bytes else {
-            return Err(MembershipError::Malformed);
+    pub fn decode(encoded: &[u8]) -> Result<Self, MembershipError> {
+        let Some(mut bytes) = encoded.strip_prefix(&[ENCODING_VERSION]) else {
+            return migrate::description(encoded);
         };
-        let is_witness = standing_and_witness & WITNESS != 0;
-        let standing = match standing_and_witness & !WITNESS {
-            MEMBER => Standing::Member,
-            JOINING => Standing::Joining,
-            LEFT => Standing::Left,
-            LOST => Standing::Lost,
-            _ => return Err(MembershipError::Malformed),
-        };
-        let membership = Membership::decode(membership)?;
         Ok(Self {
-            standing,
-            is_witness,
-            membership,
+            standing: Standing::from_code(bytes.try_get_u8()?)?,
+            is_witness: take_flag(&mut bytes)?,
+            is_exporting: take_flag(&mut bytes)?,
+            barrier: take_option(&mut bytes, |bytes| {
+                Ok((
+                    Term(bytes.try_get_u64_le()?),
+                    Index(bytes.try_get_u64_le()?),
+                ))
+            })?,
+            rejoin_target: take_option(&mut bytes, take_member)?,
+            lineage: Lineage::take(&mut bytes)?,
+            membership: Membership::decode(bytes)?,
         })
     }
 }

@@ -49,6 +49,7 @@ use crate::types::GroupId;
     .available_bytes >> 20
 )]
 pub struct NoRoom {
+    /// The size of the refused claim.
     pub needed_bytes: u64,
     /// The most that the writer could have claimed.
     pub available_bytes: u64,

@@ -89,7 +89,7 @@ impl<M: StateMachine> Start<'_, M> {
         if description.standing == Standing::Left {
             // This node has left the group. The shard keeps only the record of that.
             finish_deletion(group, &**self.machine, self.snapshots)?;
-            shard.restore_left(stored, description.membership);
+            shard.restore_left(stored, description);
             return Ok(());
         }
         let loaded = load(stored, description, &**self.machine, self.snapshots)?;
@@ -131,7 +131,7 @@ pub fn load<M: StateMachine>(
     // `stored.compacted` is the last compacted entry. `stored.terms` lists the later entries, as one `(first, last, term)` for each term.
     let (compacted_index, _term) = stored.compacted;
     let has_log = !stored.terms.is_empty() || compacted_index > Index::ZERO;
-    if description.standing == Standing::QUARANTINED && !has_log {
+    if description.standing == Standing::Quarantined && !has_log {
         // The replica has lost its log, and must rejoin its group. Its state and snapshots are kept until the group continues
         // without it, because they may be the only remaining copy.
         return Ok(Loaded {
@@ -211,9 +211,7 @@ fn adopt_newer_membership(
     let described_index = description.membership.index;
     let newer = newest_applied.filter(|snapshot| snapshot.membership.index > described_index);
     if let Some(Snapshot { membership, .. }) = newer {
-        description
-            .membership
-            .replace_keeping_history(*membership.clone());
+        description.membership.clone_from(membership);
     }
     newer.is_some()
 }

@@ -24,7 +24,7 @@ pub use crate::withdrawal::Withdrawal;
 /// - A group's entries arrive in order, and each arrives once. The first follows the group's [applied index](Self::applied).
 /// - Each entry must advance the applied index, whatever its [kind](crate::block::EntryKind). Only a `Normal` entry is a command.
 ///   The payload of any other must not be executed.
-/// - A command can be empty. A client may propose one, and a leader of release 0.4.0 or earlier logs one when it refuses a membership
+/// - A command can be empty. A client may propose one, and a stored log can hold one in place of a refused membership
 ///   change. An empty command must not fail.
 /// - Any number is a valid group id, including 0. No call creates a group: an unknown group is empty, and its applied index is zero.
 /// - A group's entries do not arrive if this node is a *witness* of that group: a voter that stores no state.

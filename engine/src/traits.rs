@@ -234,7 +234,7 @@ impl std::fmt::Display for PeerAddress {
 /// Identifies an append, or a request to quiesce, that this node's transport has dropped.
 ///
 /// A *quiesced* group is idle, and has paused its heartbeats and election timers. Its leader starts the pause with a *request to
-/// quiesce*, which is [`Message::Rest`].
+/// quiesce*, which is [`Message::Quiesce`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Unsent {
     /// The group.
@@ -250,7 +250,7 @@ impl Unsent {
     pub fn of(envelope: &Envelope) -> Option<Self> {
         let prev = match envelope.message {
             Message::AppendEntries { prev_index, .. } => prev_index,
-            Message::Rest { commit, .. } => commit,
+            Message::Quiesce { commit, .. } => commit,
             _ => return None,
         };
         Some(Self {
@@ -275,9 +275,8 @@ pub trait Transport: Send + Sync + 'static {
     /// - No message is delivered twice.
     /// - A full queue, an unknown peer or a broken connection drops messages, which Raft tolerates.
     ///
-    /// A transport should drop [`Message::AmIMember`] only when the connection breaks. Besides asking about membership, that message
-    /// wakes a quiesced replica, and the engine does not repeat such a wake-up. If it is lost, the replica wakes only at its next
-    /// request, or at the end of its quiescence period.
+    /// A transport should drop [`Message::WakeUp`] only when the connection breaks, because the engine does not repeat it. If it is lost,
+    /// the replica wakes only at its next request, or at the end of its quiescence period.
     fn send(&self, envelopes: Vec<Envelope>) -> Vec<Unsent>;
 
     /// Like [`Self::send`], for a light load. The messages that `may_defer` accepts may wait a few milliseconds, and those of

@@ -8,7 +8,7 @@ use multiraft_engine::raft::effects::{Input, Snapshot};
 use multiraft_engine::raft::incarnation::Identity;
 use multiraft_engine::raft::joining::DesiredMembership;
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
-use multiraft_engine::raft::message::{AppendResponse, Envelope, Message, VoteRequest};
+use multiraft_engine::raft::message::{AppendResponse, Envelope, Message, Report, VoteRequest};
 use multiraft_engine::raft::{Group, Limits};
 use multiraft_engine::traits::{PeerAddress, StoredGroup};
 use multiraft_engine::types::{GroupId, HardState, Index, NodeId, Term};
@@ -49,11 +49,7 @@ fn joining(membership: Membership) -> Group {
         compacted: (Index::ZERO, Term::ZERO),
         terms: Vec::new(),
     };
-    let description = Description {
-        standing: Standing::Joining,
-        is_witness: false,
-        membership,
-    };
+    let description = Description::new(Standing::Joining, membership);
     let limits = Limits {
         check_quorum: false,
         ..Limits::default()
@@ -80,14 +76,14 @@ fn hear(group: &mut Group, term: u64, message: Message) -> Vec<Message> {
 /// The only response of a replica without a barrier to a heartbeat is its question.
 fn question(group: &mut Group, term: u64) -> u64 {
     match hear(group, term, HEARTBEAT)[..] {
-        [Message::ReadIndex { request }] => request,
+        [Message::BarrierRequest { nonce }] => nonce,
         ref other => panic!("{other:?}"),
     }
 }
 
 fn name_barrier(group: &mut Group, index: u64, term: u64) {
-    let (request, index) = (question(group, 1), Some(Index(index)));
-    hear(group, term, Message::ReadIndexResponse { request, index });
+    let (nonce, index) = (question(group, 1), Some(Index(index)));
+    hear(group, term, Message::BarrierResponse { nonce, index });
 }
 
 fn snapshot(index: u64, term: u64) -> Message {
@@ -117,10 +113,10 @@ fn votes_in(group: &mut Group, configuration: u64) -> bool {
 fn a_joiner_counts_for_nothing_without_a_barrier() {
     for left_by in [0, 3] {
         let mut group = joiner(left_by);
-        let (request, index) = (question(&mut group, 3) ^ 1, Some(Index(2)));
-        hear(&mut group, 3, Message::ReadIndexResponse { request, index });
+        let (nonce, index) = (question(&mut group, 3) ^ 1, Some(Index(2)));
+        hear(&mut group, 3, Message::BarrierResponse { nonce, index });
         let responses = hear(&mut group, 3, snapshot(12, 3));
-        assert!(matches!(responses[..], [Message::ReadIndex { .. }]));
+        assert!(matches!(responses[..], [Message::BarrierRequest { .. }]));
         assert!(group.is_joining() && !votes_in(&mut group, 50));
     }
 }
@@ -167,12 +163,12 @@ fn a_witness_is_counted_from_its_barrier_on() {
         let mut group = joining(membership);
         group.step(Input::Wish(Some(wish)));
         let sent = group.take_effects(&mut |_, _, _| Ok(Vec::new())).send;
-        let Message::ReadIndex { request } = sent[0].message else {
+        let Message::BarrierRequest { nonce } = sent[0].message else {
             panic!("{sent:?}");
         };
         assert!(!group.may_count_as_member());
         let index = Some(Index(12));
-        hear(&mut group, 3, Message::ReadIndexResponse { request, index });
+        hear(&mut group, 3, Message::BarrierResponse { nonce, index });
         assert_eq!(group.may_count_as_member(), is_counted);
     }
 }
@@ -194,10 +190,11 @@ fn a_joiner_believes_its_removal_only_from_members_that_know_of_its_addition() {
         membership.members.remove(&id(1));
         let [_, last] = [2, 3].map(|from| {
             let (membership, applied) = (membership.clone().into(), Index(applied));
-            let notice = Message::Removed {
+            let notice = Message::RemovalNotice(Report {
                 membership,
                 applied,
-            };
+                history: None,
+            });
             effects_of(&mut group, message_from(from, Term(3), notice))
         });
         assert_eq!(last.left.is_some(), has_left, "{applied}");

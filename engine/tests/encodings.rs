@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use multiraft_engine::block::{Block, BlockError, EntryKind};
 use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
+use multiraft_engine::raft::formats::Announcement;
 use multiraft_engine::raft::membership::{Configuration, Member, MemberRole, Membership};
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{Index, NodeId, Term};
@@ -70,7 +71,9 @@ fn change() -> impl Strategy<Value = ConfChange> {
     let addresses = proptest::collection::btree_map(node(), address(), 0..3);
     let expected = proptest::option::of((0..9_u64).prop_map(Index));
     let incarnations = proptest::collection::btree_map(node(), 1..=u64::MAX, 0..3);
-    let formats = proptest::collection::btree_map(node(), any::<u32>(), 0..3);
+    let announcement =
+        any::<(u32, u32)>().prop_map(|(format, founded_in)| Announcement { format, founded_in });
+    let formats = proptest::collection::btree_map(node(), announcement, 0..3);
     (
         transition,
         vec(step, 0..4),

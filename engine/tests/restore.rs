@@ -36,11 +36,7 @@ fn restored_in(term: Term, standing: Standing, changed_at: Index) -> Group {
         compacted: (Index::ZERO, Term::ZERO),
         terms: vec![(Index(1), Index(9), Term(2))],
     };
-    let description = Description {
-        standing,
-        is_witness: false,
-        membership,
-    };
+    let description = Description::new(standing, membership);
     let limits = Limits::default();
     Group::restore(
         Identity::new(node),

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! dir/LOCK                 held exclusively by the process that has the log open
-//!     IDENTITY             JSON: format, cluster, node, incarnation, checksum; replaced only while the log is empty
+//!     IDENTITY             JSON: format, cluster, node, incarnation, checksum
 //!     0000000000000007.seg a segment, which is one file of the log; the next segment is created in advance
 //!     spare-0.seg          an unused file that will become a segment
 //! ```
@@ -46,7 +46,7 @@ struct IdentityFile {
     cluster_id: u64,
     node: u32,
     incarnation: u64,
-    /// The checksum of the other fields. Files of early versions lack it. It prevents this sequence:
+    /// The checksum of the other fields. A file of format 1 may lack it. It prevents this sequence:
     /// 1. A bit of the incarnation flips.
     /// 2. Every record in the log fails its checksum, because the incarnation is the seed.
     /// 3. The log seems empty although it holds votes.
@@ -136,11 +136,7 @@ pub(crate) fn open_existing(dir: &Path) -> Result<(DirectoryLock, Identity, u64)
         lock(file, dir, File::try_lock_shared)?
     };
     let found = read_identity(dir)?.ok_or_else(not_a_log)?;
-    let identity = Identity {
-        cluster_id: found.cluster_id,
-        node: node_of(&found, dir)?,
-    };
-    Ok((lock, identity, found.incarnation))
+    Ok((lock, identity_of(&found, dir)?, found.incarnation))
 }
 
 /// Durably creates a directory with mode 0700. If the directory exists, its group and world permissions are removed, because a copy
@@ -202,14 +198,8 @@ fn lock(
 
 /// Returns the identity of the log in `dir`, or `None` if the directory has no log yet.
 pub fn stored_identity(dir: &Path) -> Result<Option<Identity>, Error> {
-    let Some(file) = read_identity(dir)? else {
-        return Ok(None);
-    };
-    let path = dir.join(IDENTITY);
-    Ok(Some(Identity {
-        cluster_id: file.cluster_id,
-        node: NodeId::new(file.node).ok_or(Error::IdentityDamaged { path })?,
-    }))
+    let found = read_identity(dir)?;
+    found.map(|found| identity_of(&found, dir)).transpose()
 }
 
 fn read_identity(dir: &Path) -> Result<Option<IdentityFile>, Error> {
@@ -235,14 +225,17 @@ fn read_identity(dir: &Path) -> Result<Option<IdentityFile>, Error> {
     Ok(Some(file))
 }
 
-fn node_of(found: &IdentityFile, dir: &Path) -> Result<NodeId, Error> {
+fn identity_of(found: &IdentityFile, dir: &Path) -> Result<Identity, Error> {
     let path = dir.join(IDENTITY);
-    NodeId::new(found.node).ok_or(Error::IdentityDamaged { path })
+    Ok(Identity {
+        cluster_id: found.cluster_id,
+        node: NodeId::new(found.node).ok_or(Error::IdentityDamaged { path })?,
+    })
 }
 
 /// Checks that the directory belongs to the expected cluster and node. Returns its incarnation.
 fn check_identity(dir: &Path, found: &IdentityFile, expected: Identity) -> Result<u64, Error> {
-    let node = node_of(found, dir)?;
+    let node = identity_of(found, dir)?.node;
     if found.cluster_id != expected.cluster_id {
         return Err(Error::OtherCluster {
             dir: dir.into(),
@@ -281,10 +274,27 @@ fn create_identity(dir: &Path, identity: Identity) -> Result<u64, Error> {
 /// 2. The node starts with an empty log, under the incarnation that its peers know.
 /// 3. It votes a second time in a term, and the peers count that vote.
 pub(crate) fn renew(dir: &Path, identity: Identity) -> Result<u64, Error> {
-    let file = IdentityFile::new(identity, rand::random_range(1..=u64::MAX));
+    let incarnation = rand::random_range(1..=u64::MAX);
+    store_identity(dir, identity, incarnation)?;
+    Ok(incarnation)
+}
+
+/// Marks a log of a lower format as one of [`FORMAT_VERSION`]. The caller holds the lock, and has appended nothing yet.
+///
+/// A program that knows only the lower format then refuses the log. It would otherwise take the new encodings for damage.
+pub(crate) fn raise_format(dir: &Path) -> Result<(), Error> {
+    match read_identity(dir)? {
+        Some(found) if found.format < FORMAT_VERSION => {
+            store_identity(dir, identity_of(&found, dir)?, found.incarnation)
+        }
+        _ => Ok(()),
+    }
+}
+
+fn store_identity(dir: &Path, identity: Identity, incarnation: u64) -> Result<(), Error> {
+    let file = IdentityFile::new(identity, incarnation);
     let text = serde_json::to_vec_pretty(&file).expect("numbers have a text form");
-    write_identity(dir, &text).map_err(Error::io("writing IDENTITY"))?;
-    Ok(file.incarnation)
+    write_identity(dir, &text).map_err(Error::io("writing IDENTITY"))
 }
 
 /// Replaces the identity file atomically and durably.

@@ -36,6 +36,9 @@ pub(crate) use header::{Generation, HEADER_BYTES, Header, seal};
 pub(crate) use item::{BlockItem, Checkpoint, Item};
 
 /// The version of this format. It is stored in the log directory's `IDENTITY` file.
-pub const FORMAT_VERSION: u32 = 1;
+///
+/// The version also covers the engine's encodings in the log: descriptions and configuration changes. The segments of version 1 have the
+/// same layout, so such a log only gets a new `IDENTITY` file before its first write.
+pub const FORMAT_VERSION: u32 = 2;
 /// The page size in bytes. Each batch starts at a multiple of it.
 pub const PAGE_BYTES: u64 = 4096;

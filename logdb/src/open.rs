@@ -47,6 +47,7 @@ impl LogDb {
             IncarnationOrigin::Stored => directory::renew(&dir, identity),
         };
         let (mut log, writer) = Self::recover(disk, incarnation, incarnation_if_empty, options)?;
+        directory::raise_format(&dir)?; // a log that fails to recover keeps its format
         let lock = Arc::new(lock);
         log.shared
             .state

@@ -94,6 +94,7 @@ pub fn repair(
     if !survey.regions.is_empty() {
         directory::create_dir(copies).map_err(Error::io("making the directory for copies"))?;
         let copies = FsDisk::new(copies, Access::ReadWrite);
+        directory::raise_format(dir)?;
         survey.repair(&copies, groups, describe)?;
     }
     Ok(survey.plan())

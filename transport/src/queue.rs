@@ -29,6 +29,7 @@ mod lane;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use multiraft_engine::prefetch;
+use multiraft_engine::raft::message::Message;
 use multiraft_engine::types::GroupId;
 
 pub use self::lane::Lane;
@@ -160,7 +161,7 @@ impl Queue {
             }
             // The control lane is full. `insert` returns true only for the group's first wake-up call, which may exceed the limit.
             Lane::Control
-                if item.message.is_wake_up_call() && self.woken_while_full.insert(item.group) =>
+                if item.message == Message::WakeUp && self.woken_while_full.insert(item.group) =>
             {
                 self.control.push(item, bytes);
             }
@@ -251,7 +252,6 @@ impl Queue {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use multiraft_engine::raft::message::Message;
     use multiraft_engine::types::{NodeId, Term};
     use rand::rngs::SmallRng;
     use rand::{RngExt, SeedableRng};
@@ -391,7 +391,7 @@ mod tests {
         for _ in 0..2 {
             queue.push(heartbeat(1), &config).expect("room");
             for (group, is_taken) in [(1, true), (2, true), (1, false), (2, false)] {
-                let pushed = queue.push(item(group, Message::AmIMember), &config);
+                let pushed = queue.push(item(group, Message::WakeUp), &config);
                 assert_eq!(pushed.is_ok(), is_taken, "group {group}");
             }
             assert_eq!(groups(&queue.take(FRAME)), [1, 1, 2]);

@@ -68,7 +68,7 @@ impl Traffic {
         for envelope in envelopes {
             if matches!(
                 envelope.message,
-                Message::Heartbeat { .. } | Message::Rest { .. }
+                Message::Heartbeat { .. } | Message::Quiesce { .. }
             ) && let Some(group) = groups.get_mut(&envelope.group)
             {
                 group.unsent_heartbeats += 1;

@@ -4,6 +4,7 @@
 
 use super::{Inner, Proposal, Read};
 use crate::events::GroupEvent;
+use crate::raft::message::Message;
 use crate::shard::{Shard, ShardInput, TurnEffects};
 use crate::state_machine::StateMachine;
 use crate::traits::Unsent;
@@ -36,7 +37,7 @@ impl<M: StateMachine> Inner<M> {
             // them are therefore still sent, which is safe because they depend on no durable state. All other messages are dropped.
             effects
                 .send
-                .retain(|envelope| envelope.message.is_wake_up_call());
+                .retain(|envelope| envelope.message == Message::WakeUp);
             if !effects.send.is_empty() {
                 self.parts.transport.send(effects.send);
             }

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-use crate::raft::message::Envelope;
+use crate::raft::message::{Envelope, Message};
 use crate::types::{GroupId, NodeId};
 
 /// The maximum number of wake-ups for one shard. A limit is needed because a peer can name groups that are not on this node.
@@ -24,7 +24,7 @@ pub(super) struct WakeUps(Mutex<BTreeMap<(GroupId, NodeId), Envelope>>);
 impl WakeUps {
     /// Keeps the wake-ups among the messages that the inbox has refused, and returns how many were added.
     pub fn set_aside(&self, mut refused: Vec<Envelope>) -> usize {
-        refused.retain(|envelope| envelope.message.is_wake_up_call());
+        refused.retain(|envelope| envelope.message == Message::WakeUp);
         let mut pending = self.0.lock();
         let mut kept = 0;
         for wake_up in refused {
@@ -46,7 +46,6 @@ impl WakeUps {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::message::Message;
     use crate::types::Term;
 
     #[test]
@@ -58,7 +57,7 @@ mod tests {
             to: node,
             term: Term(1),
             incarnation: 0,
-            message: Message::AmIMember, // this message also serves as the wake-up
+            message: Message::WakeUp,
         };
         let waiting = WakeUps::default();
         assert_eq!(waiting.set_aside(vec![wake_up(0), wake_up(0)]), 1);

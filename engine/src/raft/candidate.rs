@@ -24,9 +24,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::lifecycle::Leads;
-use super::message::VoteRequest;
+use super::message::{Message, VoteRequest};
 use super::quorum::{VoteResult, joint_vote};
-use super::rpc::Rpc;
 use super::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
@@ -161,11 +160,11 @@ impl Group {
                 continue;
             }
             if is_pre_vote {
-                self.send_in_term(peer, self.hard_state.term.next(), Rpc::PreVote(request));
+                self.send_in_term(peer, self.hard_state.term.next(), Message::PreVote(request));
             } else {
                 // The request may be sent before the candidate's log is durable, and a crash may then shorten that log. The response
                 // therefore repeats the request's last index and term, and `on_vote_response` ignores a grant for another log.
-                self.send(peer, Rpc::RequestVote(request));
+                self.send(peer, Message::RequestVote(request));
             }
         }
     }
@@ -176,7 +175,7 @@ impl Group {
         let granted = is_vote_available && self.is_eligible_candidate(from, request);
         // A grant carries the term of the planned election. A refusal carries this replica's term.
         let response_term = if granted { term } else { self.hard_state.term };
-        self.send_in_term(from, response_term, Rpc::PreVoteResponse { granted });
+        self.send_in_term(from, response_term, Message::PreVoteResponse { granted });
         if !granted {
             self.on_vote_refused(from, request);
         }
@@ -203,7 +202,7 @@ impl Group {
             last_term,
             ..
         } = request;
-        let response = Rpc::RequestVoteResponse {
+        let response = Message::RequestVoteResponse {
             granted,
             last_index,
             last_term,

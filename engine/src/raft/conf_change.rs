@@ -32,6 +32,7 @@ mod encoding;
 use std::collections::BTreeMap;
 
 use super::membership::MAX_MEMBERS;
+use crate::raft::extensions::formats::Announcement;
 use crate::traits::PeerAddress;
 use crate::types::{Index, NodeId};
 
@@ -97,9 +98,8 @@ pub struct ConfChange {
     /// The members' incarnations to record. An incarnation is the random id of a node's data directory, so it reveals a lost disk.
     /// A recorded incarnation changes only if its member leaves and joins again.
     pub incarnations: BTreeMap<NodeId, u64>,
-    /// The newest version of the state machine's commands (the "command format") that each member supports. Only members whose
-    /// value has changed are listed.
-    pub formats: BTreeMap<NodeId, u32>,
+    /// The command formats that members announce. Only members whose format has changed are listed.
+    pub formats: BTreeMap<NodeId, Announcement>,
 }
 
 /// The reason why a change is refused. The check is deterministic, so all replicas reach the same result.

@@ -7,9 +7,8 @@
 //! The entries of an append come in *blocks*, which are runs of consecutive entries of one term. The replica's *state* is the data
 //! of its state machine. A *joining* replica is new to the group: it has no log yet, and must start from a snapshot.
 
-use super::message::AppendResponse;
+use super::message::{AppendResponse, Message};
 use super::read_index::ReadMode;
-use super::rpc::Rpc;
 use super::{Group, Role};
 use crate::block::{Block, EntryKind};
 use crate::traits::Room;
@@ -90,7 +89,7 @@ impl Group {
             self.acknowledge_up_to(from, last);
         } else {
             let response = AppendResponse::NoRoom { last };
-            self.send_when_durable(from, Rpc::AppendEntriesResponse(response));
+            self.send_when_durable(from, Message::AppendEntriesResponse(response));
         }
     }
 
@@ -105,7 +104,7 @@ impl Group {
             hint_term,
             last,
         };
-        self.send_when_durable(from, Rpc::AppendEntriesResponse(response));
+        self.send_when_durable(from, Message::AppendEntriesResponse(response));
     }
 
     /// Whether the blocks follow `prev_index` without a gap, in terms that never decrease and do not exceed the current term.
@@ -185,7 +184,7 @@ impl Group {
         if self.awaits_barrier() {
             return;
         }
-        let response = Rpc::HeartbeatResponse { read_round };
+        let response = Message::HeartbeatResponse { read_round };
         let uses_leases = self.limits.reads != ReadMode::Index;
         if uses_leases {
             self.election.promise_elapsed = 0;

@@ -195,7 +195,7 @@ impl Group {
                 Phase::Outcast,
                 matches!(stop_reason, Some(StopReason::Outcast)),
             ),
-            (Phase::Quarantined, standing == Standing::QUARANTINED),
+            (Phase::Quarantined, standing == Standing::Quarantined),
             (
                 Phase::Rejoining,
                 standing == Standing::Joining && seeks_former_role,
@@ -214,10 +214,10 @@ impl Group {
         (conditions.into_iter()).filter_map(|(phase, applies)| applies.then_some(phase))
     }
 
-    /// Returns the replica's *standing*, a coarse form of its phase that is stored on disk. [`Standing::Lost`] means quarantined.
+    /// Returns the replica's *standing*, a coarse form of its phase that is stored on disk. [`Standing::Quarantined`] means quarantined.
     pub fn standing(&self) -> Standing {
         if self.is_quarantined() {
-            Standing::QUARANTINED
+            Standing::Quarantined
         } else if self.must_join() {
             Standing::Joining
         } else {

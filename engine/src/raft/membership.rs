@@ -20,16 +20,18 @@
 
 mod configuration;
 mod encoding;
-pub(super) mod founders;
+mod founders;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use self::configuration::Configuration;
-pub(super) use self::encoding::{
-    put_address, put_formats, put_incarnations, take_address, take_formats, take_incarnations,
+pub(crate) use self::encoding::{
+    put_address, put_incarnations, put_map, put_member, put_option, take_address, take_flag,
+    take_incarnations, take_joint, take_map, take_member, take_node, take_option,
 };
-pub(crate) use self::encoding::{put_member, take_member};
+pub(crate) use self::founders::Digests;
+pub use self::founders::Founders;
 
 use super::extensions::formats::Formats;
 use crate::interner::Interner;
@@ -85,15 +87,9 @@ pub struct Membership {
     pub incarnations: BTreeMap<NodeId, u64>,
     /// The command formats that the members support, and the one that the group uses. A format is a version of the state machine's
     /// commands. It is unrelated to the version of the membership's own encoding.
-    ///
-    /// `Formats` also holds two unrelated private fields, because a new field in `Membership` would break the released API. With these
-    /// two fields, replicas detect that one group id was used for two separate groups:
-    ///
-    /// - `founders` has digests (hashes) of the group's initial members.
-    /// - `history_summary` describes a replica's log.
-    ///
-    /// Equality and hashing ignore these two fields, because replicas with the same membership may differ in them.
     pub formats: Formats,
+    /// The digests of the group's initial members. Equality and hashing ignore them, because a replica may not know them.
+    pub founders: Founders,
 }
 
 /// The outgoing half of a joint configuration (Raft §6).
@@ -118,6 +114,12 @@ pub enum MembershipError {
     DuplicateAddress(NodeId, NodeId),
     #[error("the membership does not decode, or has an invalid host name, incarnation or index")]
     Malformed,
+}
+
+impl From<bytes::TryGetError> for MembershipError {
+    fn from(_: bytes::TryGetError) -> Self {
+        Self::Malformed
+    }
 }
 
 impl Membership {
@@ -235,7 +237,7 @@ impl SharedMemberships {
         let mut shared = Arc::clone(&replica.membership);
         self.memberships.intern(&mut shared);
         // Equality ignores `founders`, so the shared copy may have other digests. The replica then keeps its own membership.
-        if shared.formats.founders.digests == replica.membership.formats.founders.digests {
+        if shared.founders.digests == replica.membership.founders.digests {
             replica.membership = shared;
         }
         self.configurations.intern(&mut replica.configuration);

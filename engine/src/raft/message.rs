@@ -1,23 +1,24 @@
-//! The public form of the messages between a group's replicas, as the transport carries them.
+//! The messages between the replicas of a group.
 //!
-//! The variants cover the RPCs of the Raft paper and thesis, forwarded client requests, and joining and removal. Requests and
-//! responses are separate one-way messages. The Raft core converts each message to its private form in `rpc.rs`.
+//! [`Message`] begins with standard Raft: elections, replication, leadership transfers and forwarded requests. Its sections from
+//! "Leader placement" on are this engine's additions (`extensions/`). Requests and responses are separate one-way messages.
 //!
-//! [`Message`] cannot gain variants without breaking earlier releases, so some variants have several uses.
+//! The properties by which queues and receivers sort messages are in `message/classes.rs`.
+
+mod classes;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+pub use self::classes::Scope;
+pub(super) use self::classes::blocks_bytes;
 use super::conf_change::ConfChange;
 use super::effects::{Refusal, Snapshot};
+use super::extensions::lineage::HistorySummary;
 use super::membership::{Member, Membership};
 use crate::block::Block;
-use crate::traits::PeerAddress;
 use crate::types::{GroupId, Index, NodeId, Term};
-
-/// The size of the length field that precedes each block or command on the wire.
-const LENGTH_BYTES: usize = 4;
 
 /// A message with its group, sender, receiver and term (Raft §5.1).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,8 +29,7 @@ pub struct Envelope {
     pub from: NodeId,
     /// The receiving node.
     pub to: NodeId,
-    /// The sender's term. A pre-vote has the term of the planned election instead (thesis §9.6). The term is zero in a request
-    /// that must not depend on it, such as a request from a replica that may have lost its stored term.
+    /// The sender's term. A pre-vote has the term of the planned election instead (thesis §9.6).
     pub term: Term,
     /// The sender's incarnation, which is the random id of its data directory. The receiving transport fills it in from the
     /// connection. It is 0 in an outgoing message, and if it is unknown.
@@ -38,9 +38,40 @@ pub struct Envelope {
     pub message: Message,
 }
 
-/// The body of an [`Envelope`].
+impl Envelope {
+    /// Builds a response to this message. A node uses this if it has no running replica of the group that could respond.
+    pub(crate) fn reply(&self, message: Message, term: Term) -> Self {
+        Self {
+            group: self.group,
+            from: self.to,
+            to: self.from,
+            term,
+            incarnation: 0,
+            message,
+        }
+    }
+
+    pub(super) fn sender(&self) -> Sender {
+        Sender {
+            node: self.from,
+            incarnation: self.incarnation,
+            term: self.term,
+        }
+    }
+}
+
+/// The fields of an [`Envelope`] that describe its origin.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Sender {
+    pub node: NodeId,
+    pub incarnation: u64,
+    pub term: Term,
+}
+
+/// A request or a response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
+    // Elections
     /// Asks whether the receiver would vote for the sender. It changes no state (thesis §9.6).
     PreVote(VoteRequest),
     /// The response to [`Message::PreVote`].
@@ -63,6 +94,10 @@ pub enum Message {
         /// The term of that entry.
         last_term: Term,
     },
+    /// Informs a former leader of the sender's newer term (Raft §5.1).
+    StaleTerm,
+
+    // Replication
     /// Appends entries after `prev_index` (Raft §5.3). An append without entries only tests whether the logs match, or carries a
     /// new commit index.
     AppendEntries {
@@ -77,9 +112,11 @@ pub enum Message {
     },
     /// The response to [`Message::AppendEntries`]. Accepted entries are durable before it is sent.
     AppendEntriesResponse(AppendResponse),
-    /// Shows that the leader is alive (Raft §5.2). It is small, so that the transport can batch the heartbeats of many groups.
+    /// Prevents elections (Raft §5.2), carries the commit index, and confirms the leadership for reads (thesis §6.4).
+    ///
+    /// The paper uses an empty append instead. A heartbeat is smaller, so the transport can batch the heartbeats of many groups.
     Heartbeat {
-        /// The leader's commit index, capped at the receiver's match index.
+        /// The leader's commit index, capped at the receiver's match index because a heartbeat has no consistency check.
         commit: Index,
         /// The number of this round of heartbeats, whose responses confirm reads (thesis §6.4). Zero means no round.
         read_round: u64,
@@ -89,13 +126,6 @@ pub enum Message {
         /// The round of the heartbeat.
         read_round: u64,
     },
-    /// Announces that the group is idle, and that the leader pauses its heartbeats. See `raft/extensions/quiescence.rs`.
-    Rest {
-        /// The leader's commit index. The receiver is known to hold the log up to it.
-        commit: Index,
-        /// The length of the pause, in the leader's ticks.
-        ticks: u32,
-    },
     /// Replaces entries that the leader has compacted with a snapshot (Raft §7).
     ///
     /// The message travels with the snapshot's file, and is delivered when that file is durable at the receiver. A witness (a voter
@@ -104,6 +134,8 @@ pub enum Message {
         /// The snapshot's metadata.
         snapshot: Snapshot,
     },
+
+    // Leadership transfer
     /// Makes the target of a leadership transfer campaign at once (thesis §3.10).
     TimeoutNow,
     /// Asks the leader for a leadership transfer.
@@ -111,9 +143,8 @@ pub enum Message {
         /// The voter that should lead.
         to: NodeId,
     },
-    /// A request or an offer of a leadership transfer, which spreads the leaders of many groups over the nodes. A follower sends it
-    /// to request the leadership. The leader sends it to offer the leadership. See `raft/extensions/placement.rs`.
-    WantLeadership,
+
+    // Requests that a follower forwards
     /// A follower forwards a configuration change.
     ProposeConfChange {
         /// The sender's request number.
@@ -149,25 +180,77 @@ pub enum Message {
         /// The index that must be applied before the read is served. `None` means that the sender does not lead.
         index: Option<Index>,
     },
-    /// Asks whether the sender is still a member. See `raft/extensions/removal.rs`.
+
+    // Leader placement (`extensions/placement.rs`)
+    /// Asks the leader for a transfer to the sender, which is the group's preferred leader or has received an offer.
+    LeadershipRequest,
+    /// Offers a transfer to a voter, because the leader's node leads too many groups.
+    LeadershipOffer,
+    /// Tells the leader that the sender's node, which has handed over its leaderships, is willing to lead again.
+    WillingToLead,
+
+    // Quiescence (`extensions/quiescence.rs`)
+    /// Announces that the group is idle, and that the leader pauses its heartbeats.
+    Quiesce {
+        /// The leader's commit index. The receiver is known to hold the log up to it.
+        commit: Index,
+        /// The length of the pause, in the leader's ticks.
+        ticks: u32,
+    },
+    /// Ends the receiver's quiescence, which restarts its timers.
     ///
-    /// This variant has a second use: it wakes the receiver from the pause that a [`Message::Rest`] has announced.
-    AmIMember,
-    /// Informs the receiver that it is no longer a member, in response to [`Message::AmIMember`]. The reported membership is
-    /// durable before it is sent.
+    /// The sender does not repeat this message. A transport that drops it must close the connection, so that the receiver notices.
+    WakeUp,
+
+    // Joining and removal (`extensions/{barrier,joining,removal}.rs`)
+    /// Asks for the group's commit index, the sender's *barrier*. The sender is joining or quarantined, so its own log cannot reveal a
+    /// candidate that lacks committed entries.
     ///
-    /// This variant has a second use: it carries a summary of the sender's log, with which peers detect diverged copies of the
-    /// group. In that use, the membership may contain the receiver.
-    Removed {
-        /// The sender's membership. The `Arc` avoids a copy for each response, because any node can ask repeatedly.
-        membership: Arc<Membership>,
-        /// The sender's applied index, at which `membership` is in effect.
-        applied: Index,
+    /// Unlike [`Message::ReadIndex`], this request does not count towards the quorum that confirms the leadership.
+    BarrierRequest {
+        /// A random number that the response repeats, by which the sender ignores responses to an earlier replica's requests.
+        nonce: u64,
+    },
+    /// The response to [`Message::BarrierRequest`]. The envelope has the barrier's term.
+    BarrierResponse {
+        /// The nonce of the request.
+        nonce: u64,
+        /// The barrier's index. `None` means that the sender cannot confirm one.
+        index: Option<Index>,
     },
     /// Asks to add a node to the group, or to change its role. A follower forwards it to the leader.
     Join(Box<JoinRequest>),
     /// Refuses a [`Message::Join`]. A retry cannot succeed until the cause is removed.
     JoinRefused(JoinRefusal),
+    /// Asks whether the sender is still a member.
+    MembershipRequest,
+    /// Tells the receiver that it is not a member. It was removed, or its disk was wiped after it joined. The reported membership is
+    /// durable before it is sent.
+    RemovalNotice(Report),
+    /// Tells the receiver the sender's commit index while there is no leader to do so. The receiver can then apply a committed
+    /// configuration change that is already in its log.
+    CommitNotice(Report),
+
+    // Detection of diverged logs (`extensions/history.rs`)
+    /// Asks for the summary of the receiver's log, before the sender follows the receiver or votes for it.
+    HistoryRequest {
+        /// A number that changes at each restart of the sender. The summary repeats it.
+        nonce: u64,
+    },
+    /// The response to [`Message::HistoryRequest`]. It is also sent without a request: by a leader before its first append, and by a
+    /// replica that has found a diverged log.
+    HistoryResponse(Report),
+}
+
+/// The sender's membership and the summary of its log, which the receiver compares with its own.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Report {
+    /// The membership at the applied index. The `Arc` avoids a copy for each report, because any node can ask repeatedly.
+    pub membership: Arc<Membership>,
+    /// The sender's applied index.
+    pub applied: Index,
+    /// The summary of the sender's log, with its commit index. A deleted replica has none.
+    pub history: Option<Box<HistorySummary>>,
 }
 
 /// The body of [`Message::Join`].
@@ -179,6 +262,8 @@ pub struct JoinRequest {
     pub incarnation: u64,
     /// The requested role, and the node's address.
     pub member: Member,
+    /// Whether the node wants to be a witness, and still waits for its [`Message::BarrierResponse`].
+    pub lacks_barrier: bool,
 }
 
 /// The reason why a node cannot join a group.
@@ -199,124 +284,6 @@ pub enum JoinRefusal {
     /// The group accepts only nodes that a member has added. See [`super::Joins::Invited`].
     #[error("the group takes only invited nodes: add this node at a member first")]
     NotInvited,
-}
-
-/// How the receiver treats the term of a message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scope {
-    /// The message is valid only in its term, and makes the receiver follow the sender as the leader of that term.
-    Leader,
-    /// The message is valid only in its term (Raft §5.1). It does not make the receiver follow the sender.
-    Term,
-    /// The message is valid in any term, and does not change the receiver's term.
-    AnyTerm,
-}
-
-impl Message {
-    /// Returns how the receiver treats the term of this message.
-    pub fn scope(&self) -> Scope {
-        match self {
-            Self::AppendEntries { .. }
-            | Self::Heartbeat { .. }
-            | Self::Rest { .. }
-            | Self::InstallSnapshot { .. } => Scope::Leader,
-            Self::PreVote(_)
-            | Self::PreVoteResponse { .. }
-            | Self::RequestVote(_)
-            | Self::RequestVoteResponse { .. }
-            | Self::AppendEntriesResponse(_)
-            | Self::HeartbeatResponse { .. }
-            | Self::TimeoutNow => Scope::Term,
-            Self::TransferLeadership { .. }
-            | Self::WantLeadership
-            | Self::ProposeConfChange { .. }
-            | Self::Propose { .. }
-            | Self::ProposeResponse { .. }
-            | Self::ReadIndex { .. }
-            | Self::ReadIndexResponse { .. }
-            | Self::AmIMember
-            | Self::Removed { .. }
-            | Self::Join(_)
-            | Self::JoinRefused(_) => Scope::AnyTerm,
-        }
-    }
-
-    /// Returns the size of the message's variable parts: commands, entries and members. The limits of message queues count this size.
-    pub fn payload_bytes(&self) -> usize {
-        /// The size that is counted for each record about a member, such as its address. A host name is counted in addition.
-        const RECORD_BYTES: usize = 64;
-        let address_bytes = |address: &PeerAddress| RECORD_BYTES + address.host.len();
-        let membership_bytes = |membership: &Membership| {
-            // A membership may record two more items for each member: its incarnation, and the command format that it supports.
-            let records = membership.incarnations.len() + membership.formats.known.len();
-            let addresses = membership.addresses().map(|(_, at)| address_bytes(at));
-            records * RECORD_BYTES + addresses.sum::<usize>()
-        };
-        match self {
-            Self::InstallSnapshot { snapshot } => membership_bytes(&snapshot.membership),
-            Self::Removed { membership, .. } => membership_bytes(membership),
-            Self::Join(request) => address_bytes(&request.member.address),
-            Self::ProposeConfChange { change, .. } => {
-                let records =
-                    change.changes.len() + change.incarnations.len() + change.formats.len();
-                records * RECORD_BYTES + change.addresses.values().map(address_bytes).sum::<usize>()
-            }
-            Self::AppendEntries { blocks, .. } => blocks_bytes(blocks),
-            Self::Propose { payloads, .. } => payloads.iter().map(|p| p.len() + LENGTH_BYTES).sum(),
-            Self::PreVote(_)
-            | Self::PreVoteResponse { .. }
-            | Self::RequestVote(_)
-            | Self::RequestVoteResponse { .. }
-            | Self::AppendEntriesResponse(_)
-            | Self::Heartbeat { .. }
-            | Self::HeartbeatResponse { .. }
-            | Self::Rest { .. }
-            | Self::TimeoutNow
-            | Self::TransferLeadership { .. }
-            | Self::WantLeadership
-            | Self::ProposeResponse { .. }
-            | Self::ReadIndex { .. }
-            | Self::ReadIndexResponse { .. }
-            | Self::AmIMember
-            | Self::JoinRefused(_) => 0,
-        }
-    }
-
-    /// Whether the message is one of the `…Response` variants. `Removed` and `JoinRefused` do not count, although they answer requests.
-    pub fn is_response(&self) -> bool {
-        match self {
-            Self::PreVoteResponse { .. }
-            | Self::RequestVoteResponse { .. }
-            | Self::AppendEntriesResponse(_)
-            | Self::HeartbeatResponse { .. }
-            | Self::ProposeResponse { .. }
-            | Self::ReadIndexResponse { .. } => true,
-            Self::PreVote(_)
-            | Self::RequestVote(_)
-            | Self::AppendEntries { .. }
-            | Self::Heartbeat { .. }
-            | Self::Rest { .. }
-            | Self::InstallSnapshot { .. }
-            | Self::TimeoutNow
-            | Self::TransferLeadership { .. }
-            | Self::WantLeadership
-            | Self::Propose { .. }
-            | Self::ProposeConfChange { .. }
-            | Self::ReadIndex { .. }
-            | Self::AmIMember
-            | Self::Removed { .. }
-            | Self::Join(_)
-            | Self::JoinRefused(_) => false,
-        }
-    }
-}
-
-/// Returns the size of these blocks on the wire.
-pub(super) fn blocks_bytes(blocks: &[Block]) -> usize {
-    blocks
-        .iter()
-        .map(|block| block.bytes().len() + LENGTH_BYTES)
-        .sum()
 }
 
 /// The body of a pre-vote or vote request.

@@ -19,7 +19,7 @@
 //!
 //! | Step | Subject | Files | Source |
 //! |---|---|---|---|
-//! | 1 | Inputs, effects and messages | `effects.rs`, `rpc.rs` | |
+//! | 1 | Inputs, effects and messages | `effects.rs`, `message.rs` | |
 //! | 2 | A replica's state, and the rules of terms | This file, `group/`, `terms.rs` | Raft §5.1, Figure 2 |
 //! | 3 | Elections | `timers.rs`, `candidate.rs`, `quorum.rs`, `leader.rs` | Raft §5.2, §5.4.1 |
 //! | 4 | Log replication | `proposals.rs`, `replicate.rs`, `progress.rs`, `follower.rs`, `log.rs` | Raft §5.3, §5.4.2 |
@@ -31,7 +31,7 @@
 //! | 10 | Additions to Raft | `lifecycle.rs`, `extensions/mod.rs` | |
 //!
 //! A first reading can skip all calls into the extensions. The remaining files are for reference: `limits.rs` has the settings,
-//! `message.rs` the public form of the messages, `invariants.rs` the simulator's checks, and `scenarios.rs` the test controls.
+//! `invariants.rs` the simulator's checks, and `scenarios.rs` the test controls.
 //!
 //! # Vocabulary of the extensions
 //!
@@ -60,7 +60,6 @@ pub mod quorum;
 pub mod read_index;
 mod reconfiguration;
 pub mod replicate;
-pub(crate) mod rpc;
 #[cfg(feature = "scenarios")]
 pub mod scenarios;
 mod snapshots;
@@ -72,7 +71,7 @@ use std::sync::Arc;
 
 use rand::rngs::SmallRng;
 
-pub use self::extensions::{formats, incarnation, joining, recovery};
+pub use self::extensions::{formats, incarnation, joining, lineage, recovery};
 pub use self::limits::{CommitNotice, Joins, Limits, OnRemoval};
 
 use self::candidate::Candidate;
@@ -159,7 +158,7 @@ pub struct Group {
     /// The number of consecutive failures to read entries from storage.
     failed_reads: u32,
     /// A follower forwards proposals to the leader in batches. This is the size in bytes of the last queued batch
-    /// ([`Rpc::Propose`](rpc::Rpc::Propose)).
+    /// ([`Message::Propose`](message::Message::Propose)).
     forwarded_bytes: usize,
     /// The effects of the steps since the last [`Group::take_effects`]. An idle group allocates none.
     effects: Option<Box<Effects>>,

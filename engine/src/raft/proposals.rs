@@ -12,7 +12,6 @@ use super::conf_change::{Change, ConfChange};
 use super::effects::{ProposalOutcome, Refusal};
 use super::message::Message;
 use super::progress::Wanted;
-use super::rpc::Rpc;
 use super::{Group, Role};
 use crate::block::EntryKind;
 use crate::traits::Room;
@@ -59,7 +58,7 @@ impl Group {
         let first_request = request;
         self.send(
             leader,
-            Rpc::Propose {
+            Message::Propose {
                 first_request,
                 payloads,
             },
@@ -81,7 +80,7 @@ impl Group {
     /// Sends a configuration change to a node that may be the leader.
     pub(super) fn forward_conf_change(&mut self, to: NodeId, request: u64, change: ConfChange) {
         let change = Box::new(change);
-        self.send(to, Rpc::ProposeConfChange { request, change });
+        self.send(to, Message::ProposeConfChange { request, change });
     }
 
     fn report_outcome(&mut self, request: u64, appended: Result<Index, Refusal>) {
@@ -192,7 +191,7 @@ impl Group {
         }
         self.send(
             to,
-            Rpc::ProposeResponse {
+            Message::ProposeResponse {
                 first_request,
                 count,
                 outcome,

@@ -44,8 +44,8 @@ use litemap::LiteMap;
 
 use self::overlap::Overlap;
 use super::effects::{ReadOutcome, Refusal};
+use super::message::Message;
 use super::quorum::joint_index;
-use super::rpc::Rpc;
 use super::{Group, Role};
 use crate::small_queue::SmallQueue;
 use crate::types::{Index, Moment, NodeId, Term};
@@ -78,6 +78,28 @@ pub struct Reader {
     pub from: NodeId,
     /// That node's request number.
     pub request: u64,
+    /// The use of the index, which selects the response.
+    pub purpose: ReadPurpose,
+}
+
+impl Reader {
+    fn client(from: NodeId, request: u64) -> Self {
+        let purpose = ReadPurpose::Client;
+        Self {
+            from,
+            request,
+            purpose,
+        }
+    }
+}
+
+/// The use of a confirmed commit index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReadPurpose {
+    /// A client's linearizable read.
+    Client,
+    /// The barrier of a joining or quarantined replica (`extensions/barrier.rs`). The request number is that replica's nonce.
+    Barrier,
 }
 
 /// A leader's heartbeat rounds, and the reads that wait for them.
@@ -227,15 +249,14 @@ impl Group {
     /// Handles a local client's read. A follower requests the read index from its leader.
     pub(super) fn on_read(&mut self, request: u64) {
         if matches!(self.role, Role::Leader(_)) {
-            let from = self.node;
-            self.read_at_leader(Reader { from, request });
+            self.read_at_leader(Reader::client(self.node, request));
             return;
         }
         // The leader counts a follower's request towards a quorum, like an echo. A joining replica must not count for a quorum until
         // it has learned the group's commit index, its *barrier* (`extensions/barrier.rs`). Until then, it sends no request.
         let may_forward = !self.election.is_leader_down && !self.awaits_barrier();
         if let Some(leader) = self.leader.filter(|_| may_forward) {
-            self.send(leader, Rpc::ReadIndex { request });
+            self.send(leader, Message::ReadIndex { request });
         } else {
             let index = Err(Refusal::NoLeader);
             self.effects().reads.push(ReadOutcome { request, index });
@@ -247,7 +268,7 @@ impl Group {
     /// A request in the leader's term counts as that peer's echo. The leader responds without a round if the two are a quorum and
     /// an entry of its term is committed. A replica that does not lead responds without an index.
     pub(super) fn on_forwarded_read(&mut self, from: NodeId, request: u64, term: Term) {
-        let reader = Reader { from, request };
+        let reader = Reader::client(from, request);
         if matches!(self.role, Role::Leader(_)) {
             let is_leadership_confirmed = self.hard_state.term == term
                 && self.forms_quorum_with(from)
@@ -259,7 +280,7 @@ impl Group {
             }
         } else {
             let index = None;
-            self.send(from, Rpc::ReadIndexResponse { request, index });
+            self.send(from, Message::ReadIndexResponse { request, index });
         }
     }
 
@@ -347,8 +368,15 @@ impl Group {
 
     /// Delivers a read index or a refusal: as an effect for a local client, and as a message for a peer.
     pub(super) fn respond_to_read(&mut self, reader: Reader, index: Result<Index, Refusal>) {
-        let Reader { from, request } = reader;
-        if from == self.node {
+        let Reader {
+            from,
+            request,
+            purpose,
+        } = reader;
+        if purpose == ReadPurpose::Barrier {
+            let (nonce, index) = (request, index.ok());
+            self.send(from, Message::BarrierResponse { nonce, index });
+        } else if from == self.node {
             self.effects().reads.push(ReadOutcome { request, index });
         } else {
             let index = index.ok();
@@ -356,7 +384,7 @@ impl Group {
                 // The peer's client waits until the peer knows that `index` is committed, so the leader tells it without delay.
                 self.record_waiting_client(from, index);
             }
-            self.send(from, Rpc::ReadIndexResponse { request, index });
+            self.send(from, Message::ReadIndexResponse { request, index });
         }
     }
 }

@@ -20,9 +20,8 @@ mod retention;
 mod witnesses;
 
 use super::effects::Source;
-use super::message::AppendResponse;
+use super::message::{AppendResponse, Message};
 use super::progress::{Progress, Wanted};
-use super::rpc::Rpc;
 use super::{Group, Role};
 use crate::block::Block;
 use crate::types::{Index, NodeId};
@@ -211,7 +210,7 @@ impl Group {
         peer.on_sent(last_sent, bytes, commit, self.limits.window);
         self.send(
             to,
-            Rpc::AppendEntries {
+            Message::AppendEntries {
                 prev_index,
                 prev_term,
                 commit,

@@ -13,9 +13,8 @@
 use rand::RngExt;
 
 use super::effects::{Snapshot, SnapshotOutcome, Source};
-use super::message::AppendResponse;
+use super::message::{AppendResponse, Message};
 use super::progress::{Progress, Retry, Wanted};
-use super::rpc::Rpc;
 use super::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
@@ -71,7 +70,7 @@ impl Group {
         if self.configuration.witnesses.contains(&to) {
             peer.on_snapshot_ended(SnapshotOutcome::Sent);
         }
-        self.send(to, Rpc::InstallSnapshot { snapshot });
+        self.send(to, Message::InstallSnapshot { snapshot });
         true
     }
 
@@ -118,7 +117,7 @@ impl Group {
     /// A joining replica that does not know its barrier yet requests the barrier instead.
     pub(super) fn request_snapshot(&mut self, leader: NodeId) {
         let snapshot_request = |min_index| {
-            Rpc::AppendEntriesResponse(AppendResponse::StateMissing { from: min_index })
+            Message::AppendEntriesResponse(AppendResponse::StateMissing { from: min_index })
         };
         // `barrier_state` exists for as long as the replica is joining. Its `position` is the barrier's term and index, which is `None`
         // until the group has responded.

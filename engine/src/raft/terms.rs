@@ -5,7 +5,7 @@
 //!
 //! A message passes through four steps:
 //!
-//! 1. `on_message` decodes it, and checks that the sender's log has not diverged from this replica's. This is the *history check*.
+//! 1. `on_message` checks that the sender's log has not diverged from this replica's. This is the *history check*.
 //! 2. `on_history_checked_message` checks whether the sender is a member.
 //! 3. `check_term` applies the rules of terms. A message that is valid in any term ([`Scope::AnyTerm`]), such as a forwarded proposal or
 //!    a join request, skips this step.
@@ -37,11 +37,9 @@
 use super::Group;
 use super::effects::{ReadOutcome, Refusal};
 use super::extensions::removal::PeerLog;
-use super::message::{Envelope, Scope};
+use super::message::{Envelope, Message, Scope, Sender};
 use super::read_index::ReadMode;
-use super::rpc::{Incoming, Rpc, Sender};
 use crate::block::lists;
-use crate::compat::messages::{self, Nonces};
 use crate::types::{NodeId, Term};
 
 /// The highest plausible term. A replica that has stored a higher term treats its disk as damaged, and is quarantined. Otherwise the
@@ -52,7 +50,7 @@ pub(super) const MAX_TERM: Term = Term(u64::MAX / 2);
 const MAX_TERM_STEP: u64 = 1 << 32;
 
 impl Group {
-    /// Decodes a message, and checks that the sender's log has not diverged from this replica's ([`super::extensions::history`]).
+    /// Checks that the sender's log has not diverged from this replica's ([`super::extensions::history`]).
     /// For example, a group that was bootstrapped twice has two unrelated logs.
     pub(super) fn on_message(&mut self, envelope: Envelope) {
         if envelope.to != self.node || envelope.from == self.node {
@@ -66,114 +64,104 @@ impl Group {
         }
         // The logs are compared only if both nodes have an incarnation. The value 0 means that a node has none.
         let has_incarnations = self.incarnation != 0 && envelope.incarnation != 0;
-        // The decoder recognises the responses to two of this replica's requests by their nonces:
-        // - `HistoryRequest` asks for a summary of a peer's log, for the history check.
-        // - `BarrierRequest` asks for a recent commit index, the *barrier*. A joining or quarantined replica needs that index before
-        //   it takes part in the group.
-        let nonces = Nonces {
-            history: has_incarnations.then(|| self.history.nonce()),
-            barrier: self.lifecycle.barrier().map(|barrier| barrier.nonce),
-        };
-        let Incoming { sender, rpc } = messages::decode(envelope, nonces);
+        let (sender, message) = (envelope.sender(), envelope.message);
         if has_incarnations {
-            self.check_history(sender, rpc); // calls `on_history_checked_message` if the check passes
+            self.check_history(sender, message); // calls `on_history_checked_message` if the check passes
         } else {
-            self.on_history_checked_message(sender, rpc);
+            self.on_history_checked_message(sender, message);
         }
     }
 
     /// Runs the checks that follow the comparison of the logs: the sender's membership, incarnation and term. Then calls the
     /// message's handler.
-    pub(super) fn on_history_checked_message(&mut self, sender: Sender, rpc: Rpc) {
+    pub(super) fn on_history_checked_message(&mut self, sender: Sender, message: Message) {
         let (from, term) = (sender.node, sender.term);
         // Any sender may supply the barrier, because the joining or quarantined replica that needs it may not know the members.
-        if let Rpc::BarrierResponse { index, .. } = rpc {
-            return self.on_barrier_response(term, index);
+        if let Message::BarrierResponse { nonce, index } = message {
+            return self.on_barrier_response(nonce, term, index);
         }
         if self.is_quarantined() {
-            return self.on_message_in_quarantine(sender, rpc);
+            return self.on_message_in_quarantine(sender, message);
         }
         // A valid response always comes from a member. Requests from non-members pass here, because a new replica learns of its group
         // from them.
-        if rpc.is_response() && !self.configuration.contains(from) {
+        if message.is_response() && !self.configuration.contains(from) {
             tracing::debug!(group = %self.id, %from, "dropped a response from a non-member");
             return;
         }
-        if !self.accepts_sender_incarnation(sender, &rpc) {
+        if !self.accepts_sender_incarnation(sender, &message) {
             tracing::debug!(group = %self.id, %from, "message from another incarnation of a member");
             return;
         }
-        if rpc.proposes_malformed_address() {
+        if message.proposes_malformed_address() {
             tracing::debug!(group = %self.id, %from, "message with a malformed address");
             return;
         }
-        if !self.configuration.contains(from) && self.intercept_non_member_message(from, term, &rpc)
+        if !self.configuration.contains(from)
+            && self.intercept_non_member_message(from, term, &message)
         {
             return;
         }
         // The pre-vote of a quorum recovery uses a term far above the current one, so its responses are handled before `check_term`.
-        if self.intercept_in_recovery_pre_vote(from, term, &rpc) {
+        if self.intercept_in_recovery_pre_vote(from, term, &message) {
             return;
         }
         // The history check refuses a quorum recovery's candidate that may lack an entry that this replica has committed. That check was
         // skipped if either node has no incarnation, so the same rule is applied here, from the terms in the vote request.
-        if self.must_refuse_unchecked_recovery(sender, &rpc) {
-            return self.refuse_recovery(sender, &rpc);
+        if self.must_refuse_unchecked_recovery(sender, &message) {
+            return self.refuse_recovery(sender, &message);
         }
-        if rpc.scope() == Scope::AnyTerm || self.check_term(from, term, &rpc) {
-            self.dispatch(from, term, rpc);
+        if message.scope() == Scope::AnyTerm || self.check_term(from, term, &message) {
+            self.dispatch(from, term, message);
         }
     }
 
     /// Applies the rules of terms (Raft Figure 2, "All Servers"). Returns whether the message is now of the current term and
     /// still needs its handler.
-    fn check_term(&mut self, from: NodeId, term: Term, rpc: &Rpc) -> bool {
+    fn check_term(&mut self, from: NodeId, term: Term, message: &Message) -> bool {
         if self.hides_term_from(from, term) {
             return false;
         }
         if term < self.hard_state.term {
-            self.on_old_term(from, rpc);
+            self.on_old_term(from, message);
             return false;
         }
-        term == self.hard_state.term || self.on_newer_term(from, term, rpc)
+        term == self.hard_state.term || self.on_newer_term(from, term, message)
     }
 
     /// Calls the handler of a message that has passed all checks.
-    fn dispatch(&mut self, from: NodeId, term: Term, rpc: Rpc) {
-        match rpc {
-            Rpc::Propose {
+    fn dispatch(&mut self, from: NodeId, term: Term, message: Message) {
+        match message {
+            Message::Propose {
                 first_request,
                 payloads,
             } => {
                 self.on_forwarded_proposals(from, first_request, payloads);
             }
-            Rpc::ProposeResponse {
+            Message::ProposeResponse {
                 first_request,
                 count,
                 outcome,
             } => {
                 self.on_propose_response(first_request, count, outcome, term);
             }
-            Rpc::ReadIndex { request } => self.on_forwarded_read(from, request, term),
-            Rpc::ReadIndexResponse { request, index } => {
+            Message::ReadIndex { request } => self.on_forwarded_read(from, request, term),
+            Message::ReadIndexResponse { request, index } => {
                 let index = index.ok_or(Refusal::NoLeader);
                 self.effects().reads.push(ReadOutcome { request, index });
             }
-            Rpc::ProposeConfChange { request, change } => {
+            Message::ProposeConfChange { request, change } => {
                 self.on_forwarded_conf_change(from, request, *change);
             }
-            Rpc::TransferLeadership { to } => self.on_transfer(to),
-            // An offer has the same encoding as a request, so it arrives as `LeadershipRequest`. Only a leader acts on it here. An offer
-            // to a follower is handled outside the Raft core (`shard/leader_transfers.rs`).
-            Rpc::LeadershipRequest | Rpc::LeadershipOffer => self.on_leadership_request(from),
-            // A `WakeUp` has the same encoding as a `MembershipRequest`, so the receiver cannot tell them apart. `Group::step` has
-            // already woken this replica if it was idle. The handler checks whether the sender is still a member.
-            Rpc::MembershipRequest | Rpc::WakeUp => self.on_membership_request(from),
+            Message::TransferLeadership { to } => self.on_transfer(to),
+            Message::LeadershipRequest => self.on_leadership_request(from),
+            Message::WakeUp => self.on_wake_up(from),
+            Message::MembershipRequest => self.on_membership_request(from),
             // These messages report the sender's configuration, and may summarise its log. This replica can learn from them that it
             // has been removed, or that more entries are committed.
-            Rpc::RemovalNotice(report)
-            | Rpc::CommitNotice(report)
-            | Rpc::HistoryResponse(report) => {
+            Message::RemovalNotice(report)
+            | Message::CommitNotice(report)
+            | Message::HistoryResponse(report) => {
                 if let Some(summary) = &report.history {
                     self.adopt_peer_commit(from, summary);
                 }
@@ -186,27 +174,25 @@ impl Group {
                     PeerLog::MayLackCommittedEntries,
                 );
             }
-            Rpc::BarrierRequest { nonce } => self.on_barrier_request(from, nonce),
+            Message::BarrierRequest { nonce } => self.on_barrier_request(from, nonce),
             // Earlier steps have handled these messages. `StaleTerm` carries nothing but its term, so `check_term` was all that it needed.
-            Rpc::HistoryRequest { .. }
-            | Rpc::HistoryUnsupported
-            | Rpc::BarrierResponse { .. }
-            | Rpc::StaleTerm => {}
-            Rpc::Join {
-                request,
-                lacks_barrier,
-            } => self.on_join(from, *request, lacks_barrier),
-            Rpc::JoinRefused(reason) => self.on_join_refused(reason),
-            Rpc::PreVote(request) => self.on_pre_vote(from, term, request),
-            Rpc::RequestVote(request) => self.on_request_vote(from, request),
-            Rpc::PreVoteResponse { granted } => self.on_pre_vote_response(from, granted),
-            Rpc::RequestVoteResponse {
+            Message::HistoryRequest { .. }
+            | Message::BarrierResponse { .. }
+            | Message::StaleTerm => {}
+            // These concern the balance of the node's leaderships, which the shard keeps (`shard/leader_transfers.rs`).
+            Message::LeadershipOffer | Message::WillingToLead => {}
+            Message::Join(request) => self.on_join(from, *request),
+            Message::JoinRefused(reason) => self.on_join_refused(reason),
+            Message::PreVote(request) => self.on_pre_vote(from, term, request),
+            Message::RequestVote(request) => self.on_request_vote(from, request),
+            Message::PreVoteResponse { granted } => self.on_pre_vote_response(from, granted),
+            Message::RequestVoteResponse {
                 granted,
                 last_index,
                 last_term,
             } => self.on_vote_response(from, granted, (last_index, last_term)),
-            Rpc::InstallSnapshot { snapshot } => self.on_install_snapshot(from, snapshot),
-            Rpc::AppendEntries {
+            Message::InstallSnapshot { snapshot } => self.on_install_snapshot(from, snapshot),
+            Message::AppendEntries {
                 prev_index,
                 prev_term,
                 commit,
@@ -215,15 +201,15 @@ impl Group {
                 self.on_append(from, prev_index, prev_term, commit, &blocks);
                 lists::recycle(blocks);
             }
-            Rpc::Heartbeat { commit, read_round } => {
+            Message::Heartbeat { commit, read_round } => {
                 self.on_heartbeat(from, commit, read_round);
             }
-            Rpc::Quiesce { commit, ticks } => self.on_quiesce(from, commit, ticks),
-            Rpc::AppendEntriesResponse(response) => self.on_append_response(from, response),
-            Rpc::HeartbeatResponse { read_round } => {
+            Message::Quiesce { commit, ticks } => self.on_quiesce(from, commit, ticks),
+            Message::AppendEntriesResponse(response) => self.on_append_response(from, response),
+            Message::HeartbeatResponse { read_round } => {
                 self.on_heartbeat_response(from, read_round);
             }
-            Rpc::TimeoutNow => self.on_timeout_now(),
+            Message::TimeoutNow => self.on_timeout_now(),
         }
     }
 
@@ -233,25 +219,25 @@ impl Group {
     ///
     /// - It ignores a candidate while its leader is alive.
     /// - A pre-vote and its grant carry the term of a planned election, which has not begun yet.
-    fn on_newer_term(&mut self, from: NodeId, term: Term, rpc: &Rpc) -> bool {
-        match rpc {
-            Rpc::PreVote(request) | Rpc::RequestVote(request)
+    fn on_newer_term(&mut self, from: NodeId, term: Term, message: &Message) -> bool {
+        match message {
+            Message::PreVote(request) | Message::RequestVote(request)
                 if !request.transfer && self.leader_is_alive() =>
             {
                 // The request is ignored, because a removed or partitioned server must not disrupt the group (thesis §4.2.3). The
                 // candidate of a leadership transfer is exempt, because the leader has told it to campaign.
                 false
             }
-            Rpc::PreVote(request) => {
+            Message::PreVote(request) => {
                 self.on_pre_vote(from, term, *request); // a pre-vote changes no term (thesis §9.6)
                 false
             }
-            Rpc::PreVoteResponse { granted: true } => {
+            Message::PreVoteResponse { granted: true } => {
                 self.on_pre_vote_granted(from, term);
                 false
             }
             // A message that only a leader sends (`Scope::Leader`) also identifies the new term's leader.
-            _ => self.follow_term(term, (rpc.scope() == Scope::Leader).then_some(from)),
+            _ => self.follow_term(term, (message.scope() == Scope::Leader).then_some(from)),
         }
     }
 
@@ -277,15 +263,15 @@ impl Group {
     /// The response may be the only way for a leader to learn of this replica's higher term. Without it, the replica could ignore that
     /// leader forever. A campaign would not spread the term: peers with pre-vote and check-quorum ignore it, and a joining replica never
     /// campaigns.
-    fn on_old_term(&mut self, from: NodeId, rpc: &Rpc) {
-        match rpc {
-            Rpc::AppendEntries { .. } | Rpc::Heartbeat { .. } | Rpc::Quiesce { .. } => {
-                self.send_when_durable(from, Rpc::StaleTerm);
+    fn on_old_term(&mut self, from: NodeId, message: &Message) {
+        match message {
+            Message::AppendEntries { .. } | Message::Heartbeat { .. } | Message::Quiesce { .. } => {
+                self.send_when_durable(from, Message::StaleTerm);
             }
-            Rpc::PreVote(_) => self.send(from, Rpc::PreVoteResponse { granted: false }),
+            Message::PreVote(_) => self.send(from, Message::PreVoteResponse { granted: false }),
             // Without this refusal, two candidates could campaign alternately forever, with one always a few terms behind.
-            Rpc::RequestVote(request) => {
-                let response = Rpc::RequestVoteResponse {
+            Message::RequestVote(request) => {
+                let response = Message::RequestVoteResponse {
                     granted: false,
                     last_index: request.last_index,
                     last_term: request.last_term,
@@ -330,30 +316,30 @@ impl Group {
         &mut self,
         from: NodeId,
         term: Term,
-        rpc: &Rpc,
+        message: &Message,
     ) -> bool {
         // The group may have added the sender in a configuration that this replica does not have yet.
         let may_be_new_member = self.leader == Some(from) || self.may_have_stale_configuration();
-        match rpc {
-            Rpc::Propose {
+        match message {
+            Message::Propose {
                 first_request,
                 payloads,
             } => self.refuse_forwarded(from, *first_request, payloads.len(), Refusal::NoLeader),
-            Rpc::ProposeConfChange { request, .. } => {
+            Message::ProposeConfChange { request, .. } => {
                 self.refuse_forwarded(from, *request, 1, Refusal::NoLeader);
             }
-            Rpc::TransferLeadership { .. } => {} // dropped: only a member may request a transfer
-            Rpc::TimeoutNow if self.leader != Some(from) => {} // dropped: only the leader may start a transfer
-            Rpc::Join { request, .. } if request.node != from => {} // dropped: only a member may forward a request
-            Rpc::JoinRefused(_) if !may_be_new_member => {} // dropped: the sender cannot be the leader
+            Message::TransferLeadership { .. } => {} // dropped: only a member may request a transfer
+            Message::TimeoutNow if self.leader != Some(from) => {} // dropped: only the leader may start a transfer
+            Message::Join(request) if request.node != from => {} // dropped: only a member may forward a request
+            Message::JoinRefused(_) if !may_be_new_member => {} // dropped: the sender cannot be the leader
             // A remaining message passes if its sender may be a new member, or if it is valid in any term. A message of an older term
             // passes too: it changes nothing, and `check_term` decides whether its sender learns the current term.
-            _ if may_be_new_member || rpc.scope() == Scope::AnyTerm || term < self.term() => {
+            _ if may_be_new_member || message.scope() == Scope::AnyTerm || term < self.term() => {
                 return false;
             }
             // The message is dropped, but its sender may still be a valid leader. The leader of an idle group pauses its heartbeats.
             // `WakeUp` prevents that pause, so that this replica can follow the sender later (step 3 in the module documentation).
-            Rpc::Heartbeat { .. } | Rpc::Quiesce { .. } => self.send(from, Rpc::WakeUp),
+            Message::Heartbeat { .. } | Message::Quiesce { .. } => self.send(from, Message::WakeUp),
             _ => {} // dropped: a non-member may not lead or campaign while the configuration is current
         }
         tracing::debug!(group = %self.id, %from, "dropped a message from a non-member");

@@ -6,8 +6,8 @@
 //!
 //! The leader abandons a transfer that has not finished within an election timeout.
 
+use super::message::Message;
 use super::progress::Wanted;
-use super::rpc::Rpc;
 use super::{Group, Role};
 use crate::types::{Index, NodeId};
 
@@ -49,7 +49,7 @@ impl Group {
             }
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => {
                 if let Some(leader) = self.leader {
-                    self.send(leader, Rpc::TransferLeadership { to });
+                    self.send(leader, Message::TransferLeadership { to });
                 }
             }
         }
@@ -64,7 +64,7 @@ impl Group {
             && let Some(to) = leader.transferee
         {
             leader.timeout_now_sent = true;
-            self.send(to, Rpc::TimeoutNow);
+            self.send(to, Message::TimeoutNow);
         }
     }
 

@@ -11,7 +11,7 @@ use super::{AdminResponse, BootstrapReply, Loaded, Shard};
 use crate::description::{Description, Standing};
 use crate::error::BootstrapError;
 use crate::raft::effects::{Input, Snapshot};
-use crate::raft::membership::{Member, Membership};
+use crate::raft::membership::Membership;
 use crate::traits::{GroupWrite, StoredGroup};
 use crate::types::{GroupId, HardState, Index, Term};
 
@@ -40,8 +40,8 @@ impl<P, R> Shard<P, R> {
         }
         membership.record_founders(); // the initial members, by which a repeated call is recognized
         let description = Description::member(membership, self.turn.config.node);
-        // The replica replaces no earlier one, so its term and vote are empty, and `rejoin_target` is `None`.
-        self.create(group, description, HardState::default(), None, Some(reply));
+        // The replica replaces no earlier one, so its term and vote are empty.
+        self.create(group, description, HardState::default(), Some(reply));
     }
 
     /// Creates a group from a snapshot of another group. One write creates the group, starts its log after the snapshot, and
@@ -58,16 +58,13 @@ impl<P, R> Shard<P, R> {
             return;
         }
         // The replica counts as joining until the snapshot is installed. It gets data, so it is not a witness (a voter without data).
-        let mut description = Description {
-            standing: Standing::Joining,
-            is_witness: false,
-            membership: Membership {
-                index: Index::ZERO, // marks the initial membership, which no log entry has produced
-                ..*snapshot.membership.clone()
-            },
+        let mut membership = Membership {
+            index: Index::ZERO, // marks the initial membership, which no log entry has produced
+            ..*snapshot.membership.clone()
         };
-        description.membership.record_founders();
-        self.create(group, description, HardState::default(), None, Some(reply));
+        membership.record_founders();
+        let description = Description::new(Standing::Joining, membership);
+        self.create(group, description, HardState::default(), Some(reply));
         self.with_replica(group, |replica, turn| {
             replica.record_snapshot(snapshot.clone());
             replica.step(turn, Input::Import(snapshot));
@@ -75,17 +72,14 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Creates a replica with an empty log and no state. `hard_state` is the term and vote of this node's earlier replica, if any.
-    ///
-    /// `rejoin_target` is set only for a rejoin. It is the role and address with which the new replica asks to join.
     pub(super) fn create(
         &mut self,
         group: GroupId,
         description: Description,
         hard_state: HardState,
-        rejoin_target: Option<&Member>,
         reply: Option<BootstrapReply>,
     ) {
-        let meta = description.encode_with_rejoin(rejoin_target);
+        let meta = description.encode();
         let stored = StoredGroup {
             group,
             meta: meta.clone(),

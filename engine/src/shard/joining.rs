@@ -177,15 +177,13 @@ impl<P, R> Shard<P, R> {
     ) {
         let (hard_state, last_membership) = self.left_groups.remove(&group).unwrap_or_default();
         membership.index = last_membership.index;
-        // A membership from a peer may carry a summary of that peer's log, which the new replica must not take for its own.
-        membership.drop_history_summary();
         // The description is the replica's metadata, which the log stores.
         let description = Description {
-            standing: Standing::Joining,
             is_witness: role == MemberRole::Witness,
-            membership,
+            rejoin_target: rejoin_target.cloned(),
+            ..Description::new(Standing::Joining, membership)
         };
         // The last argument is the caller that waits for a new group's creation. A join has none.
-        self.create(group, description, hard_state, rejoin_target, None);
+        self.create(group, description, hard_state, None);
     }
 }

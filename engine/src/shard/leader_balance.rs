@@ -14,7 +14,7 @@
 //! does not offer an unrequested leadership, and does not count it when it computes the number of offers.
 //!
 //! Leaderships do not circulate forever: each leadership moves either to a node below its limit, or to a preferred leader that will not
-//! offer it again. Nodes that run an earlier release ignore offers, and make none.
+//! offer it again.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};

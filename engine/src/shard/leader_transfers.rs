@@ -18,17 +18,9 @@
 //! that node A hands a group to node B for such a cause. B has received that leadership **unrequested**, and does not offer it to
 //! any node until one of these events:
 //!
-//! - A sends a **notice** that it is willing to lead again.
+//! - A says that it is willing to lead again, with `WillingToLead` or with a request.
 //! - B's connection to A ends.
 //! - A membership change makes A ineligible.
-//!
-//! Offers, requests and notices are all the same message, `WantLeadership`. Its meaning depends on its sender:
-//!
-//! | Sender | Meaning |
-//! |---|---|
-//! | The group's leader | An offer |
-//! | The preferred leader, or a voter that has received an offer | A request, which also counts as a notice |
-//! | Any other voter | Only a notice, which causes no transfer |
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -119,25 +111,29 @@ impl<P, R> Replica<P, R> {
         leader_balance.allow_offer_unless_former_leader_may_lead(self.group, is_eligible);
     }
 
-    /// Updates the node's [`LeaderBalance`] for an incoming transfer (`TimeoutNow`), request, notice or offer. Accepts an offer if the
-    /// node is below its limit.
+    /// Updates the node's [`LeaderBalance`] for a message that concerns the placement of leaders.
     pub(super) fn on_leadership_message(&mut self, turn: &Turn<P, R>, envelope: &Envelope) {
-        let is_transfer = matches!(envelope.message, Message::TimeoutNow);
-        if !is_transfer && !matches!(envelope.message, Message::WantLeadership) {
-            return;
+        let from = envelope.from;
+        match envelope.message {
+            Message::TimeoutNow => turn.leader_balance.lock().on_transfer(self.group, from),
+            // The sender is willing to lead again, so the unrequested leaderships that came from it may be offered.
+            Message::LeadershipRequest | Message::WillingToLead => {
+                turn.leader_balance.lock().allow_offers_from(from)
+            }
+            Message::LeadershipOffer if self.raft.leader() == Some(from) => {
+                self.on_leadership_offer(turn)
+            }
+            _ => {}
         }
+    }
+
+    /// Accepts the leader's offer by sending a request, if the node is below its limit.
+    fn on_leadership_offer(&mut self, turn: &Turn<P, R>) {
         let mut leader_balance = turn.leader_balance.lock();
-        if is_transfer {
-            leader_balance.on_transfer(self.group, envelope.from);
-        } else if self.raft.leader() != Some(envelope.from) {
-            // The sender is not the leader, so this is a notice or a request. Either shows that the sender is willing to lead again,
-            // so the unrequested leaderships that came from it may be offered.
-            leader_balance.allow_offers_from(envelope.from);
-        } else if self.accepts_offers(turn)
+        if self.accepts_offers(turn)
             && leader_balance.is_below_limit()
             && !(leader_balance.probation).is_active(turn.config.lead_again_ticks)
         {
-            // The sender is the leader, so this is an offer. The replica accepts it by sending a request.
             leader_balance.record_request(self.group);
             self.raft.request_leadership();
         }
@@ -299,8 +295,7 @@ impl<P, R> Shard<P, R> {
             if replica.raft.has_transferred_leadership()
                 && !replica.raft.is_preferred(turn.config.node)
             {
-                // This node is not the preferred leader, so its `WantLeadership` counts only as a notice that it is willing to lead.
-                replica.raft.request_leadership();
+                replica.raft.announce_willingness_to_lead();
                 replica.mark_dirty(turn);
             }
             replica.raft.clear_transfer_record();

@@ -80,7 +80,8 @@ impl<P, R> Shard<P, R> {
             incarnation: turn.config.incarnation,
             format: turn.config.command_format,
         };
-        let is_witness = description.is_witness;
+        let (is_witness, is_exporting) = (description.is_witness, description.is_exporting);
+        let rejoin_target = description.rejoin_target.clone();
         let raft = Group::restore(
             identity,
             stored,
@@ -98,8 +99,7 @@ impl<P, R> Shard<P, R> {
         // The restart may have interrupted two activities, which the stored metadata records:
         // - A rejoin after a loss of data. `rejoin_target` is the role and address to request.
         // - An *export*, in which the replica stays stopped until its data has been saved to a file.
-        let rejoin_target = Description::rejoin_target(&stored.meta);
-        if Description::is_exporting(&stored.meta) {
+        if is_exporting {
             replica.raft.set_rejoin_target(rejoin_target);
             replica.stop_for_export(turn, replica.raft.membership().clone());
         } else if let Some(target) = rejoin_target {

@@ -30,7 +30,9 @@ const SECOND_SNAPSHOT_COST_FACTOR: u64 = 4;
 /// The entries of one group that would be compacted if no peer needed them.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Backlog {
+    /// The number of entries.
     pub entries: u64,
+    /// Their size in the log.
     pub bytes: u64,
     /// The estimated size of the snapshot that would replace the entries.
     pub(super) state_bytes: u64,

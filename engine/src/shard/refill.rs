@@ -168,7 +168,7 @@ impl<P, R> Replica<P, R> {
     ) {
         let failures = &mut self.transitions().failures;
         let remedy = failures.advance_to_next_remedy(index, &error);
-        // Only damage is retried. Data of a newer release stays unusable until this node is upgraded.
+        // Only damage is retried. Data of a newer program stays unusable until this node is upgraded.
         let may_be_transient = matches!(error, GroupError::Damaged(_));
         failures.wait_ticks = if may_be_transient {
             failures.next_wait_ticks(turn)

@@ -37,14 +37,19 @@ pub trait Observer: Send + Sync {
 
 /// The components of a node whose shards the test runs itself.
 pub struct Node<'a, M> {
+    /// The node's settings.
     pub config: &'a Config,
+    /// The log of all groups.
     pub log: Arc<dyn Log>,
+    /// The state machine of all groups.
     pub machine: &'a Arc<M>,
+    /// The store of snapshot files.
     pub snapshots: &'a dyn SnapshotStore,
     /// The state that the shards share with the node's control plane, which manages replicas across the cluster.
     pub supervision: &'a Arc<Supervision>,
     /// Whether a replica rejoins automatically after its disk was wiped.
     pub rejoins: bool,
+    /// The receiver of what the cores do, if any.
     pub observer: Option<Arc<dyn Observer>>,
 }
 

@@ -15,10 +15,12 @@ const LARGE_VOLUME_BYTES: u64 = 1 << 30;
 pub struct Volume {
     /// The volume's size. Zero if the file system reports none, in which case the volume counts as large.
     pub capacity_bytes: u64,
+    /// The space that this process may still use.
     pub free_bytes: u64,
 }
 
 impl Volume {
+    /// A volume that never becomes full.
     pub const UNLIMITED: Self = Self::large(u64::MAX);
 
     /// Returns a volume of unknown size, which counts as large.

@@ -9,7 +9,7 @@ use multiraft_engine::error::{ChangeMembershipError, ProposeError};
 use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::effects::Refusal;
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
-use multiraft_engine::raft::message::{Envelope, JoinRequest, Message};
+use multiraft_engine::raft::message::{Envelope, JoinRequest, Message, Report};
 use multiraft_engine::shard::ShardInput;
 use multiraft_engine::types::{GroupId, Index, Term};
 
@@ -309,10 +309,11 @@ fn a_joining_replica_to_which_a_leader_speaks_leaves_by_a_change_of_the_group() 
     let mut membership = voters([1]);
     membership.index = Index(8);
     let applied = Index(8);
-    let removed = Message::Removed {
+    let removed = Message::RemovalNotice(Report {
         membership: membership.into(),
         applied,
-    };
+        history: None,
+    });
     say(&mut node, removed);
     assert_eq!(node.status(), []);
     assert!(left.try_recv().is_err(), "its data is deleted first");
@@ -349,6 +350,7 @@ fn a_witness_is_added_when_it_asks_again() {
             node: id(2),
             incarnation: 0,
             member,
+            lacks_barrier: false,
         };
         from_two(node, 1, Message::Join(Box::new(request)));
         node.status()[0].membership.members.contains_key(&id(2))
@@ -441,6 +443,7 @@ fn a_request_to_join_does_not_outlive_the_next_life() {
             node: id(2),
             incarnation,
             member: member.clone(),
+            lacks_barrier: false,
         }))
     };
     say(&mut node, 11, join(11));

@@ -227,19 +227,19 @@ fn from_two(world: &World, message: Message) {
 /// Node 2 responds to the joining replica's question.
 async fn name_barrier(world: &World) {
     let question = |envelope: &Envelope| match envelope.message {
-        Message::ReadIndex { request } => Some(request),
+        Message::BarrierRequest { nonce } => Some(nonce),
         _ => None,
     };
-    let request = loop {
-        if let Some(request) = world.network.sent.lock().iter().find_map(question) {
-            break request;
+    let nonce = loop {
+        if let Some(nonce) = world.network.sent.lock().iter().find_map(question) {
+            break nonce;
         }
         tokio::task::yield_now().await;
     };
     let index = Some(Index(8));
     let response = Envelope {
         term: Term(4),
-        ..from_leader(GROUP, Message::ReadIndexResponse { request, index })
+        ..from_leader(GROUP, Message::BarrierResponse { nonce, index })
     };
     world.network.observer().on_messages(vec![response]);
 }
@@ -301,11 +301,7 @@ async fn a_join_is_refused_when_a_later_one_has_reached_another_role() {
 #[test]
 fn what_a_crash_left_of_a_group_goes_with_the_next_start() {
     let world = World::new();
-    let left = Description {
-        standing: Standing::Left,
-        is_witness: false,
-        membership: members(&[(2, MemberRole::Voter)]),
-    };
+    let left = Description::new(Standing::Left, members(&[(2, MemberRole::Voter)]));
     leave_behind(&world, left.encode());
     world.machine.applied.lock().insert(GROUP, Index(5));
     let host = world.start().unwrap();
@@ -330,30 +326,34 @@ fn descriptions_come_back_and_nothing_else_is_one() {
         Standing::Member,
         Standing::Joining,
         Standing::Left,
-        Standing::Lost,
+        Standing::Quarantined,
     ] {
         for is_witness in [false, true] {
             let description = Description {
-                standing,
                 is_witness,
-                membership: with(MemberRole::Learner),
+                ..Description::new(standing, with(MemberRole::Learner))
             };
             let bytes = description.encode();
             assert_eq!(Description::decode(&bytes), Ok(description));
             assert!(Description::decode(&bytes[..bytes.len() - 1]).is_err());
         }
     }
-    let membership = with(MemberRole::Voter).encode();
-    for strange in [
-        &b""[..],
-        b"\x01",
-        b"\x01\x00",
-        b"\x01\x05",
-        b"\x01\x21",
-        b"\x03\x01",
+    let bytes = Description::member(with(MemberRole::Voter), id(1)).encode();
+    // The version, the standing, and the four flags
+    for (at, byte) in [
+        (0, 0),
+        (0, 1),
+        (0, 3),
+        (1, 0),
+        (1, 5),
+        (2, 2),
+        (3, 2),
+        (4, 2),
+        (5, 2),
     ] {
-        let bytes = [strange, &membership].concat();
-        assert!(Description::decode(&bytes).is_err(), "{strange:?}");
+        let mut damaged = bytes.to_vec();
+        damaged[at] = byte;
+        assert!(Description::decode(&damaged).is_err(), "{byte} at {at}");
     }
     assert!(Description::decode(b"").is_err());
 }

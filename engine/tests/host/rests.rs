@@ -194,7 +194,7 @@ async fn a_wake_up_call_passes_a_full_inbox() {
         ..from_leader(GROUP, message)
     };
     let mut frame = vec![of_stranger(Message::HeartbeatResponse { read_round: 0 }); 3];
-    frame.push(of_stranger(Message::AmIMember));
+    frame.push(of_stranger(Message::WakeUp));
     world.network.observer().on_messages(frame);
     await_sent(&world, |sent| sent.to == id(9)).await; // only the call has a response
     assert_eq!(host.metrics().dropped_messages.get(), 3);
@@ -212,5 +212,5 @@ async fn a_leader_whose_log_fails_at_a_removal_wakes_the_removed_member() {
         drop(gate);
     };
     drop(tokio::join!(biased; host.change_membership(GROUP, remove), fail));
-    await_sent(&world, |sent| sent.message == Message::AmIMember).await;
+    await_sent(&world, |sent| sent.message == Message::WakeUp).await;
 }

@@ -81,7 +81,7 @@ async fn a_node_that_is_back_asks_for_the_groups_that_it_is_to_lead() {
     let members = voters([1, 2, 3, 4, 5, 6, 7]);
     assert_eq!(members.first_candidate(GROUP.0), Some(id(1)));
     host.bootstrap(GROUP, members).await.unwrap();
-    let wants = |message: &Message| (*message == Message::WantLeadership).then_some(());
+    let wants = |message: &Message| (*message == Message::LeadershipRequest).then_some(());
     lead(&world, 2, TERM, wants).await;
     say(&world, 2, TERM, Message::TimeoutNow);
     let asks = |message: &Message| matches!(message, Message::RequestVote(_)).then_some(());
@@ -217,7 +217,10 @@ fn a_preferred_leader_that_cannot_win_asks_less_and_less_often() {
         node.inbox.push(ShardInput::Tick);
         node.settle();
         let sent = std::mem::take(&mut node.outbox);
-        if sent.iter().any(|it| it.message == Message::WantLeadership) {
+        if sent
+            .iter()
+            .any(|it| it.message == Message::LeadershipRequest)
+        {
             requests.push(tick);
             node.inbox.push(from_leader(term, Message::TimeoutNow));
             node.settle();

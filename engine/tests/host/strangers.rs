@@ -9,7 +9,9 @@ use multiraft_engine::raft::Joins;
 use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::effects::Snapshot;
 use multiraft_engine::raft::membership::Membership;
-use multiraft_engine::raft::message::{Envelope, JoinRefusal, JoinRequest, Message, VoteRequest};
+use multiraft_engine::raft::message::{
+    Envelope, JoinRefusal, JoinRequest, Message, Report, VoteRequest,
+};
 use multiraft_engine::shard::ShardInput;
 use multiraft_engine::types::{GroupId, Index, Term};
 
@@ -53,6 +55,7 @@ fn a_stranger_writes_nothing_moves_no_leader_and_removes_no_replica() {
         node: id(8),
         incarnation: 0,
         member: voters([8]).members[&id(8)].clone(),
+        lacks_barrier: false,
     };
     for message in [
         Message::Propose {
@@ -66,10 +69,11 @@ fn a_stranger_writes_nothing_moves_no_leader_and_removes_no_replica() {
         Message::TransferLeadership { to: id(1) },
         Message::TimeoutNow,
         Message::Join(Box::new(other)),
-        Message::Removed {
+        Message::RemovalNotice(Report {
             membership: alone.into(),
             applied: Index(100),
-        },
+            history: None,
+        }),
     ] {
         let mut nodes = resting_pair(1);
         let before = nodes.each_mut().map(Driven::status);
@@ -96,7 +100,7 @@ fn a_stranger_neither_leads_nor_campaigns_in_a_group_that_has_a_leader() {
     };
     for message in [
         HEARTBEAT,
-        Message::Rest {
+        Message::Quiesce {
             commit: Index(1),
             ticks: 1000,
         },
@@ -147,7 +151,7 @@ fn a_replica_that_was_left_behind_follows_a_leader_that_it_does_not_know() {
             node.status()[0].leader == Some(id(9))
         });
         assert!(expected.contains(&ticks.unwrap()), "node {to}: {ticks:?}");
-        let keeps_awake = |sent: &Envelope| sent.to == id(9) && sent.message == Message::AmIMember;
+        let keeps_awake = |sent: &Envelope| sent.to == id(9) && sent.message == Message::WakeUp;
         assert!(node.outbox.iter().any(keeps_awake));
     }
 }
@@ -174,6 +178,7 @@ fn join(node: &mut Driven, incarnation: u64) -> bool {
         node: id(9),
         incarnation,
         member: member(9),
+        lacks_barrier: false,
     };
     node.outbox.clear();
     node.inbox
@@ -254,6 +259,7 @@ fn a_host_that_is_too_long_or_unprintable_is_neither_forwarded_nor_logged() {
             node: id(9),
             incarnation: INCARNATION,
             member,
+            lacks_barrier: false,
         }));
         let of_member = Envelope {
             from: id(1),
@@ -274,11 +280,11 @@ fn a_host_that_is_too_long_or_unprintable_is_neither_forwarded_nor_logged() {
 #[test]
 fn a_flood_of_questions_makes_no_copy_of_the_membership() {
     let [_, mut leader] = resting_pair(1);
-    let questions = vec![envelope(2, 1, Message::AmIMember); 1000];
+    let questions = vec![envelope(2, 1, Message::MembershipRequest); 1000];
     leader.inbox.push(ShardInput::Messages(questions));
     leader.settle();
     let told = leader.outbox.iter().filter_map(|sent| match &sent.message {
-        Message::Removed { membership, .. } => Some(Arc::as_ptr(membership)),
+        Message::RemovalNotice(report) => Some(Arc::as_ptr(&report.membership)),
         _ => None,
     });
     assert_eq!(told.collect::<BTreeSet<_>>().len(), 1);

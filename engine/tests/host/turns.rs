@@ -11,7 +11,7 @@ use multiraft_engine::description::Description;
 use multiraft_engine::raft::RoleName;
 use multiraft_engine::raft::conf_change::ConfChange;
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
-use multiraft_engine::raft::message::{Envelope, Message};
+use multiraft_engine::raft::message::{Envelope, Message, Report};
 use multiraft_engine::shard::{Loaded, ShardInput};
 use multiraft_engine::traits::StoredGroup;
 use multiraft_engine::types::{GroupId, HardState, Index, Term};
@@ -318,10 +318,11 @@ fn thousands_of_replicas_leave_at_once_and_take_back_what_they_were_about_to_pro
         to: id(1),
         term: Term::ZERO,
         incarnation: 0,
-        message: Message::Removed {
+        message: Message::RemovalNotice(Report {
             membership: membership.clone().into(),
             applied: index,
-        },
+            history: None,
+        }),
     };
     let removed = (0..GROUPS).flat_map(|group| [removed(group, 2), removed(group, 3)]);
     node.inbox.push(ShardInput::Messages(removed.collect()));

@@ -38,8 +38,8 @@ use multiraft_engine::raft::effects::Snapshot;
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::types::{GroupId, Index, Term};
 
-/// The version of a snapshot's file, in its header.
-pub const SNAPSHOT_FORMAT_VERSION: u32 = 1;
+/// The version of a snapshot's file, in its header. Version 1 differs only in the encoding of its membership.
+pub const SNAPSHOT_FORMAT_VERSION: u32 = 2;
 /// The maximum content size of a chunk, which a reader must hold in memory.
 pub(crate) const MAX_CHUNK_BYTES: usize = 1 << 20;
 /// The maximum length in bytes of the name of an attached file.

@@ -133,9 +133,9 @@ fn foreign_and_newer_directories_are_refused() {
         Err(Error::OtherCluster { .. })
     ));
     let identity = at(&dir).dir.join("IDENTITY");
-    std::fs::write(&identity, r#"{"format": 2, "new": true}"#).unwrap();
+    std::fs::write(&identity, r#"{"format": 3, "new": true}"#).unwrap();
     let newer = LogDb::open(at(&dir)).err();
-    assert!(matches!(newer, Some(Error::NewerFormat { found: 2, .. })));
+    assert!(matches!(newer, Some(Error::NewerFormat { found: 3, .. })));
     std::fs::write(&identity, "{").unwrap();
     assert!(matches!(
         LogDb::open(at(&dir)),
@@ -171,6 +171,8 @@ fn a_rotten_identity_is_refused_and_one_without_a_checksum_is_taken() {
         format!(r#"{{"format": 1, "cluster_id": 7, "node": 1, "incarnation": {incarnation}}}"#);
     std::fs::write(&path, old).unwrap();
     assert_eq!(LogDb::open(at(&dir)).unwrap().incarnation(), incarnation);
+    let raised = std::fs::read(&path).unwrap();
+    assert_eq!(raised, whole, "a log of format 1 gets the present format");
 }
 
 /// Peers tell by the incarnation that a node has forgotten its votes.

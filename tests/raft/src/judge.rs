@@ -256,7 +256,7 @@ impl Judge {
             self.count_waiting_change(memory, raft.log().has_unscanned_entries());
         }
         let has_rivals = raft.has_rivals() && !self.has_recovery();
-        if has_rivals || (raft.is_quarantined() && disk.standing != Standing::Lost) {
+        if has_rivals || (raft.is_quarantined() && disk.standing != Standing::Quarantined) {
             return Rule::OneHistory.broken(format!("n{node} reports a conflict or a rollback"));
         }
         if process.writes == 0 {

@@ -22,11 +22,7 @@ impl Default for Disk {
         Self {
             log: StoredLog::default(),
             meta: None,
-            description: Description {
-                standing: Standing::Left,
-                is_witness: false,
-                membership: Membership::default(),
-            },
+            description: Description::new(Standing::Left, Membership::default()),
         }
     }
 }

@@ -7,19 +7,14 @@ use bytes::{Buf, Bytes};
 use multiraft_engine::block::{Block, lists};
 use multiraft_engine::raft::conf_change::ConfChange;
 use multiraft_engine::raft::effects::Snapshot;
+use multiraft_engine::raft::lineage::HistorySummary;
 use multiraft_engine::raft::membership::Membership;
-use multiraft_engine::raft::message::{AppendResponse, JoinRequest, Message, VoteRequest};
+use multiraft_engine::raft::message::{AppendResponse, JoinRequest, Message, Report, VoteRequest};
 use multiraft_engine::types::{GroupId, Index, NodeId, Term};
 
 use super::fields::{take_bytes, take_flag, u8, u32, u64};
-use super::refusals::{decode_proposal_refusal, take_join_refusal};
-use super::{
-    AM_I_MEMBER, APPEND, APPEND_ACCEPTED, APPEND_NO_SPACE, APPEND_REJECTED, APPEND_STATE_MISSING,
-    HEARTBEAT, HEARTBEAT_RESPONSE, INSTALL_SNAPSHOT, Item, JOIN, JOIN_REFUSED, PRE_VOTE,
-    PRE_VOTE_RESPONSE, PROPOSE, PROPOSE_CONF_CHANGE, PROPOSE_RESPONSE, QUIESCE, READ_INDEX,
-    READ_INDEX_RESPONSE, REMOVED, REQUEST_VOTE, REQUEST_VOTE_RESPONSE, TIMEOUT_NOW,
-    TRANSFER_LEADERSHIP, WANT_LEADERSHIP, take_count,
-};
+use super::refusals::{take_join_refusal, take_proposal_refusal};
+use super::{Item, kind, take_count};
 use crate::error::Error;
 
 /// A received block of at least this size is not copied, but refers to its frame's buffer. The block then keeps that whole buffer
@@ -29,39 +24,39 @@ const MIN_SLICED_BYTES: usize = 256 << 10;
 /// Decodes one message from the front of `meta`, and takes its blocks from the front of `blocks`.
 pub fn decode(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Item, Error> {
     let group = GroupId(u32(meta)?);
-    let mut term = Term(u64(meta)?);
+    let term = Term(u64(meta)?);
     let message = match u8(meta)? {
-        PRE_VOTE => Message::PreVote(take_vote(meta)?),
-        REQUEST_VOTE => Message::RequestVote(take_vote(meta)?),
-        PRE_VOTE_RESPONSE => Message::PreVoteResponse {
+        kind::PRE_VOTE => Message::PreVote(take_vote(meta)?),
+        kind::REQUEST_VOTE => Message::RequestVote(take_vote(meta)?),
+        kind::PRE_VOTE_RESPONSE => Message::PreVoteResponse {
             granted: take_flag(meta)?,
         },
-        REQUEST_VOTE_RESPONSE => Message::RequestVoteResponse {
+        kind::REQUEST_VOTE_RESPONSE => Message::RequestVoteResponse {
             granted: take_flag(meta)?,
             last_index: Index(u64(meta)?),
             last_term: Term(u64(meta)?),
         },
-        APPEND => Message::AppendEntries {
+        kind::STALE_TERM => Message::StaleTerm,
+        kind::APPEND => Message::AppendEntries {
             prev_index: Index(u64(meta)?),
             prev_term: Term(u64(meta)?),
             commit: Index(u64(meta)?),
             blocks: take_blocks(meta, blocks)?,
         },
-        kind @ (APPEND_ACCEPTED | APPEND_REJECTED | APPEND_STATE_MISSING | APPEND_NO_SPACE) => {
+        kind @ (kind::APPEND_ACCEPTED
+        | kind::APPEND_REJECTED
+        | kind::APPEND_STATE_MISSING
+        | kind::APPEND_NO_SPACE) => {
             Message::AppendEntriesResponse(take_append_response(kind, meta)?)
         }
-        HEARTBEAT => Message::Heartbeat {
+        kind::HEARTBEAT => Message::Heartbeat {
             commit: Index(u64(meta)?),
             read_round: u64(meta)?,
         },
-        QUIESCE => Message::Rest {
-            commit: Index(u64(meta)?),
-            ticks: u32(meta)?,
-        },
-        HEARTBEAT_RESPONSE => Message::HeartbeatResponse {
+        kind::HEARTBEAT_RESPONSE => Message::HeartbeatResponse {
             read_round: u64(meta)?,
         },
-        INSTALL_SNAPSHOT => {
+        kind::INSTALL_SNAPSHOT => {
             let (index, term) = (Index(u64(meta)?), Term(u64(meta)?));
             let membership = take_membership(meta)?;
             let snapshot = Snapshot {
@@ -71,13 +66,12 @@ pub fn decode(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Item, Error> {
             };
             Message::InstallSnapshot { snapshot }
         }
-        TIMEOUT_NOW => Message::TimeoutNow,
-        WANT_LEADERSHIP => Message::WantLeadership,
-        TRANSFER_LEADERSHIP => {
+        kind::TIMEOUT_NOW => Message::TimeoutNow,
+        kind::TRANSFER_LEADERSHIP => {
             let to = NodeId::new(u32(meta)?).ok_or(Error::Malformed("node 0"))?;
             Message::TransferLeadership { to }
         }
-        PROPOSE_CONF_CHANGE => {
+        kind::PROPOSE_CONF_CHANGE => {
             let request = u64(meta)?;
             let change = ConfChange::decode(&take_bytes(meta)?);
             let change = change.map_err(|_| Error::Malformed("configuration change"))?;
@@ -86,40 +80,31 @@ pub fn decode(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Item, Error> {
                 change: Box::new(change),
             }
         }
-        PROPOSE => {
+        kind::PROPOSE => {
             let first_request = u64(meta)?;
             Message::Propose {
                 first_request,
                 payloads: take_payloads(meta)?,
             }
         }
-        PROPOSE_RESPONSE => {
-            let first_request = u64(meta)?;
-            let count = u32::try_from(u64(meta)?).map_err(|_| Error::Malformed("count"))?;
-            // Index 0 marks a refusal, whose reason is in the term field. The decoded message then has term 0.
-            let outcome = match Index(u64(meta)?) {
-                Index::ZERO => Err(decode_proposal_refusal(std::mem::take(&mut term))),
-                index => Ok(index),
-            };
-            Message::ProposeResponse {
-                first_request,
-                count,
-                outcome,
-            }
-        }
-        READ_INDEX => Message::ReadIndex {
+        kind::PROPOSE_ACCEPTED => Message::ProposeResponse {
+            first_request: u64(meta)?,
+            count: u32(meta)?,
+            outcome: Ok(Index(u64(meta)?)),
+        },
+        kind::PROPOSE_REFUSED => Message::ProposeResponse {
+            first_request: u64(meta)?,
+            count: u32(meta)?,
+            outcome: Err(take_proposal_refusal(meta)?),
+        },
+        kind::READ_INDEX => Message::ReadIndex {
             request: u64(meta)?,
         },
-        READ_INDEX_RESPONSE => {
-            let confirmed = take_flag(meta)?;
-            let request = u64(meta)?;
-            let index = Index(u64(meta)?);
-            Message::ReadIndexResponse {
-                request,
-                index: confirmed.then_some(index),
-            }
-        }
-        kind => take_membership_message(kind, meta)?,
+        kind::READ_INDEX_RESPONSE => Message::ReadIndexResponse {
+            request: u64(meta)?,
+            index: take_optional_index(meta)?,
+        },
+        kind => take_extension_message(kind, meta)?,
     };
     Ok(Item {
         group,
@@ -128,31 +113,59 @@ pub fn decode(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Item, Error> {
     })
 }
 
-/// Decodes the remaining kinds of message, which concern group membership. Fails for an unknown kind.
-fn take_membership_message(kind: u8, meta: &mut Bytes) -> Result<Message, Error> {
+/// Decodes the messages that the engine adds to Raft. Fails for an unknown kind.
+fn take_extension_message(kind: u8, meta: &mut Bytes) -> Result<Message, Error> {
     Ok(match kind {
-        AM_I_MEMBER => Message::AmIMember,
-        REMOVED => {
-            let applied = Index(u64(meta)?);
-            let membership = take_membership(meta)?;
-            Message::Removed {
-                membership: membership.into(),
-                applied,
-            }
-        }
-        JOIN => Message::Join(Box::new(take_join(meta)?)),
-        JOIN_REFUSED => Message::JoinRefused(take_join_refusal(meta)?),
+        kind::LEADERSHIP_REQUEST => Message::LeadershipRequest,
+        kind::LEADERSHIP_OFFER => Message::LeadershipOffer,
+        kind::WILLING_TO_LEAD => Message::WillingToLead,
+        kind::QUIESCE => Message::Quiesce {
+            commit: Index(u64(meta)?),
+            ticks: u32(meta)?,
+        },
+        kind::WAKE_UP => Message::WakeUp,
+        kind::BARRIER_REQUEST => Message::BarrierRequest { nonce: u64(meta)? },
+        kind::BARRIER_RESPONSE => Message::BarrierResponse {
+            nonce: u64(meta)?,
+            index: take_optional_index(meta)?,
+        },
+        kind::JOIN => Message::Join(Box::new(take_join(meta)?)),
+        kind::JOIN_REFUSED => Message::JoinRefused(take_join_refusal(meta)?),
+        kind::MEMBERSHIP_REQUEST => Message::MembershipRequest,
+        kind::REMOVAL_NOTICE => Message::RemovalNotice(take_report(meta)?),
+        kind::COMMIT_NOTICE => Message::CommitNotice(take_report(meta)?),
+        kind::HISTORY_REQUEST => Message::HistoryRequest { nonce: u64(meta)? },
+        kind::HISTORY_RESPONSE => Message::HistoryResponse(take_report(meta)?),
         _ => return Err(Error::Malformed("unknown kind of message")),
     })
+}
+
+fn take_optional_index(meta: &mut Bytes) -> Result<Option<Index>, Error> {
+    take_flag(meta)?.then(|| u64(meta).map(Index)).transpose()
+}
+
+fn take_report(meta: &mut Bytes) -> Result<Report, Error> {
+    Ok(Report {
+        applied: Index(u64(meta)?),
+        membership: take_membership(meta)?.into(),
+        history: take_flag(meta)?.then(|| take_summary(meta)).transpose()?,
+    })
+}
+
+fn take_summary(meta: &mut Bytes) -> Result<Box<HistorySummary>, Error> {
+    let summary = HistorySummary::decode(&take_bytes(meta)?);
+    summary
+        .map(Box::new)
+        .map_err(|_| Error::Malformed("summary of a log"))
 }
 
 /// Decodes the fields of a response to an append. `kind` is one of the four `APPEND_*` kinds, and has already been read.
 fn take_append_response(kind: u8, meta: &mut Bytes) -> Result<AppendResponse, Error> {
     let index = Index(u64(meta)?); // the first field of all four kinds
     Ok(match kind {
-        APPEND_ACCEPTED => AppendResponse::Accepted { last: index },
-        APPEND_NO_SPACE => AppendResponse::NoRoom { last: index },
-        APPEND_STATE_MISSING => AppendResponse::StateMissing { from: index },
+        kind::APPEND_ACCEPTED => AppendResponse::Accepted { last: index },
+        kind::APPEND_NO_SPACE => AppendResponse::NoRoom { last: index },
+        kind::APPEND_STATE_MISSING => AppendResponse::StateMissing { from: index },
         // The remaining kind is `APPEND_REJECTED`.
         _ => AppendResponse::Rejected {
             prev: index,
@@ -165,6 +178,7 @@ fn take_append_response(kind: u8, meta: &mut Bytes) -> Result<AppendResponse, Er
 
 fn take_join(meta: &mut Bytes) -> Result<JoinRequest, Error> {
     let incarnation = u64(meta)?;
+    let lacks_barrier = take_flag(meta)?;
     // The node, its role and its address are encoded as a membership with exactly one member.
     let mut joiner = take_membership(meta)?.members.into_iter();
     match (joiner.next(), joiner.next()) {
@@ -172,6 +186,7 @@ fn take_join(meta: &mut Bytes) -> Result<JoinRequest, Error> {
             node,
             incarnation,
             member,
+            lacks_barrier,
         }),
         _ => Err(Error::Malformed("not one member who joins")),
     }

@@ -5,75 +5,67 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use multiraft_engine::block::Block;
+use multiraft_engine::raft::effects::Refusal;
 use multiraft_engine::raft::membership::Membership;
-use multiraft_engine::raft::message::{AppendResponse, JoinRequest, Message, VoteRequest};
+use multiraft_engine::raft::message::{AppendResponse, JoinRequest, Message, Report, VoteRequest};
 use multiraft_engine::types::Index;
 
 use super::fields::{put_bytes, put_flag, put_kind, put_numbers, to_u32};
-use super::refusals::{encode_proposal_refusal, put_join_refusal};
-use super::{
-    AM_I_MEMBER, APPEND, APPEND_ACCEPTED, APPEND_NO_SPACE, APPEND_REJECTED, APPEND_STATE_MISSING,
-    HEARTBEAT, HEARTBEAT_RESPONSE, INSTALL_SNAPSHOT, Item, JOIN, PRE_VOTE, PRE_VOTE_RESPONSE,
-    PROPOSE, PROPOSE_CONF_CHANGE, PROPOSE_RESPONSE, QUIESCE, READ_INDEX, READ_INDEX_RESPONSE,
-    REMOVED, REQUEST_VOTE, REQUEST_VOTE_RESPONSE, TIMEOUT_NOW, TRANSFER_LEADERSHIP,
-    WANT_LEADERSHIP,
-};
+use super::refusals::{put_join_refusal, put_proposal_refusal};
+use super::{Item, kind};
 
 /// Writes a message to `meta`, and its blocks to `blocks`.
 pub fn encode(item: &Item, meta: &mut BytesMut, blocks: &mut Vec<Bytes>) {
     meta.put_u32_le(item.group.0);
-    // A refused proposal carries its reason in the term field: see `refusals::PROPOSAL_REFUSALS`.
-    meta.put_u64_le(match &item.message {
-        Message::ProposeResponse {
-            outcome: Err(reason),
-            ..
-        } => encode_proposal_refusal(*reason),
-        _ => item.term.0,
-    });
+    meta.put_u64_le(item.term.0);
     match &item.message {
-        Message::PreVote(request) => put_vote(meta, PRE_VOTE, *request),
-        Message::RequestVote(request) => put_vote(meta, REQUEST_VOTE, *request),
-        Message::PreVoteResponse { granted } => put_flag(meta, PRE_VOTE_RESPONSE, *granted),
+        Message::PreVote(request) => put_vote(meta, kind::PRE_VOTE, *request),
+        Message::RequestVote(request) => put_vote(meta, kind::REQUEST_VOTE, *request),
+        Message::PreVoteResponse { granted } => put_flag(meta, kind::PRE_VOTE_RESPONSE, *granted),
         Message::RequestVoteResponse {
             granted,
             last_index,
             last_term,
         } => {
-            put_flag(meta, REQUEST_VOTE_RESPONSE, *granted);
+            put_flag(meta, kind::REQUEST_VOTE_RESPONSE, *granted);
             put_numbers(meta, &[last_index.0, last_term.0]);
         }
+        Message::StaleTerm => meta.put_u8(kind::STALE_TERM),
         Message::AppendEntries {
             prev_index,
             prev_term,
             commit,
             blocks: appended,
         } => {
-            put_kind(meta, APPEND, &[prev_index.0, prev_term.0, commit.0]);
+            put_kind(meta, kind::APPEND, &[prev_index.0, prev_term.0, commit.0]);
             put_blocks(meta, appended, blocks);
         }
         Message::AppendEntriesResponse(response) => put_append_response(meta, *response),
         Message::Heartbeat { commit, read_round } => {
-            put_kind(meta, HEARTBEAT, &[commit.0, *read_round]);
+            put_kind(meta, kind::HEARTBEAT, &[commit.0, *read_round]);
         }
-        Message::Rest { commit, ticks } => {
-            put_kind(meta, QUIESCE, &[commit.0]);
+        Message::Quiesce { commit, ticks } => {
+            put_kind(meta, kind::QUIESCE, &[commit.0]);
             meta.put_u32_le(*ticks);
         }
         Message::HeartbeatResponse { read_round } => {
-            put_kind(meta, HEARTBEAT_RESPONSE, &[*read_round]);
+            put_kind(meta, kind::HEARTBEAT_RESPONSE, &[*read_round]);
         }
         Message::InstallSnapshot { snapshot } => {
-            put_kind(meta, INSTALL_SNAPSHOT, &[snapshot.index.0, snapshot.term.0]);
+            put_kind(
+                meta,
+                kind::INSTALL_SNAPSHOT,
+                &[snapshot.index.0, snapshot.term.0],
+            );
             put_bytes(meta, &snapshot.membership.encode());
         }
-        Message::TimeoutNow => meta.put_u8(TIMEOUT_NOW),
-        Message::WantLeadership => meta.put_u8(WANT_LEADERSHIP),
+        Message::TimeoutNow => meta.put_u8(kind::TIMEOUT_NOW),
         Message::TransferLeadership { to } => {
-            meta.put_u8(TRANSFER_LEADERSHIP);
+            meta.put_u8(kind::TRANSFER_LEADERSHIP);
             meta.put_u32_le(to.get());
         }
         Message::ProposeConfChange { request, change } => {
-            put_kind(meta, PROPOSE_CONF_CHANGE, &[*request]);
+            put_kind(meta, kind::PROPOSE_CONF_CHANGE, &[*request]);
             put_bytes(meta, &change.encode());
         }
         Message::Propose {
@@ -84,31 +76,67 @@ pub fn encode(item: &Item, meta: &mut BytesMut, blocks: &mut Vec<Bytes>) {
             first_request,
             count,
             outcome,
-        } => {
-            put_kind(meta, PROPOSE_RESPONSE, &[*first_request, u64::from(*count)]);
-            put_numbers(meta, &[outcome.unwrap_or_default().0]); // index 0 marks a refusal
-        }
-        Message::ReadIndex { request } => put_kind(meta, READ_INDEX, &[*request]),
+        } => put_propose_response(meta, *first_request, *count, *outcome),
+        Message::ReadIndex { request } => put_kind(meta, kind::READ_INDEX, &[*request]),
         Message::ReadIndexResponse { request, index } => {
-            meta.put_u8(READ_INDEX_RESPONSE);
-            meta.put_u8(u8::from(index.is_some())); // whether the read is confirmed; if not, the index below is unused
-            put_numbers(meta, &[*request, index.unwrap_or_default().0]);
+            put_confirmed_index(meta, kind::READ_INDEX_RESPONSE, *request, *index)
         }
-        Message::AmIMember => meta.put_u8(AM_I_MEMBER),
-        Message::Removed {
-            membership,
-            applied,
-        } => put_removed(meta, *applied, membership),
+        Message::LeadershipRequest => meta.put_u8(kind::LEADERSHIP_REQUEST),
+        Message::LeadershipOffer => meta.put_u8(kind::LEADERSHIP_OFFER),
+        Message::WillingToLead => meta.put_u8(kind::WILLING_TO_LEAD),
+        Message::WakeUp => meta.put_u8(kind::WAKE_UP),
+        Message::BarrierRequest { nonce } => put_kind(meta, kind::BARRIER_REQUEST, &[*nonce]),
+        Message::BarrierResponse { nonce, index } => {
+            put_confirmed_index(meta, kind::BARRIER_RESPONSE, *nonce, *index)
+        }
         Message::Join(request) => put_join(meta, request),
-        Message::JoinRefused(reason) => put_join_refusal(meta, *reason),
+        Message::JoinRefused(reason) => {
+            meta.put_u8(kind::JOIN_REFUSED);
+            put_join_refusal(meta, *reason);
+        }
+        Message::MembershipRequest => meta.put_u8(kind::MEMBERSHIP_REQUEST),
+        Message::RemovalNotice(report) => put_report(meta, kind::REMOVAL_NOTICE, report),
+        Message::CommitNotice(report) => put_report(meta, kind::COMMIT_NOTICE, report),
+        Message::HistoryRequest { nonce } => put_kind(meta, kind::HISTORY_REQUEST, &[*nonce]),
+        Message::HistoryResponse(report) => put_report(meta, kind::HISTORY_RESPONSE, report),
+    }
+}
+
+fn put_propose_response(
+    meta: &mut BytesMut,
+    first_request: u64,
+    count: u32,
+    outcome: Result<Index, Refusal>,
+) {
+    let kind = if outcome.is_ok() {
+        kind::PROPOSE_ACCEPTED
+    } else {
+        kind::PROPOSE_REFUSED
+    };
+    put_kind(meta, kind, &[first_request]);
+    meta.put_u32_le(count);
+    match outcome {
+        Ok(index) => meta.put_u64_le(index.0),
+        Err(reason) => put_proposal_refusal(meta, reason),
+    }
+}
+
+/// Writes the response to a request for a read index or a barrier. A flag says whether the index follows.
+fn put_confirmed_index(meta: &mut BytesMut, kind: u8, request: u64, index: Option<Index>) {
+    put_kind(meta, kind, &[request]);
+    meta.put_u8(index.is_some().into());
+    if let Some(index) = index {
+        meta.put_u64_le(index.0);
     }
 }
 
 fn put_append_response(meta: &mut BytesMut, response: AppendResponse) {
     match response {
-        AppendResponse::Accepted { last } => put_kind(meta, APPEND_ACCEPTED, &[last.0]),
-        AppendResponse::NoRoom { last } => put_kind(meta, APPEND_NO_SPACE, &[last.0]),
-        AppendResponse::StateMissing { from } => put_kind(meta, APPEND_STATE_MISSING, &[from.0]),
+        AppendResponse::Accepted { last } => put_kind(meta, kind::APPEND_ACCEPTED, &[last.0]),
+        AppendResponse::NoRoom { last } => put_kind(meta, kind::APPEND_NO_SPACE, &[last.0]),
+        AppendResponse::StateMissing { from } => {
+            put_kind(meta, kind::APPEND_STATE_MISSING, &[from.0])
+        }
         AppendResponse::Rejected {
             prev,
             hint_index,
@@ -116,14 +144,14 @@ fn put_append_response(meta: &mut BytesMut, response: AppendResponse) {
             last,
         } => put_kind(
             meta,
-            APPEND_REJECTED,
+            kind::APPEND_REJECTED,
             &[prev.0, hint_index.0, hint_term.0, last.0],
         ),
     }
 }
 
 fn put_propose(meta: &mut BytesMut, first_request: u64, payloads: &[Bytes]) {
-    put_kind(meta, PROPOSE, &[first_request]);
+    put_kind(meta, kind::PROPOSE, &[first_request]);
     meta.put_u32_le(to_u32(payloads.len()));
     for payload in payloads {
         put_bytes(meta, payload);
@@ -152,12 +180,17 @@ fn put_vote(meta: &mut BytesMut, kind: u8, request: VoteRequest) {
 /// Writes a join request: the joining node's incarnation (the id of its data directory), and then its id, role and address. Those
 /// three are encoded as a membership with exactly one member.
 fn put_join(meta: &mut BytesMut, request: &JoinRequest) {
-    put_kind(meta, JOIN, &[request.incarnation]);
+    put_kind(meta, kind::JOIN, &[request.incarnation]);
+    meta.put_u8(request.lacks_barrier.into());
     let joiner = [(request.node, request.member.clone())];
     put_bytes(meta, &Membership::new(joiner.into()).encode());
 }
 
-fn put_removed(meta: &mut BytesMut, applied: Index, membership: &Membership) {
-    put_kind(meta, REMOVED, &[applied.0]);
-    put_bytes(meta, &membership.encode());
+fn put_report(meta: &mut BytesMut, kind: u8, report: &Report) {
+    put_kind(meta, kind, &[report.applied.0]);
+    put_bytes(meta, &report.membership.encode());
+    meta.put_u8(report.history.is_some().into());
+    if let Some(summary) = &report.history {
+        put_bytes(meta, &summary.encode());
+    }
 }

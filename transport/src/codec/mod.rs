@@ -7,7 +7,8 @@
 //!
 //! The sender and the receiver are not encoded, because they are the two ends of the connection.
 //!
-//! This file has the kinds of message. The submodules are:
+//! The submodules are:
+//! - `kind`, which has the code of each kind of message.
 //! - `encode` and `decode`, which handle whole messages.
 //! - `refusals`, which has the codes for refused proposals and join requests.
 //! - `fields`, which handles integers, flags, counts and byte strings.
@@ -22,6 +23,7 @@
 mod decode;
 mod encode;
 mod fields;
+mod kind;
 mod refusals;
 
 use multiraft_engine::raft::message::{Envelope, Message};
@@ -30,33 +32,6 @@ use multiraft_engine::types::{GroupId, Term};
 pub use decode::decode;
 pub use encode::encode;
 pub(crate) use fields::{take_count, u32, u64};
-
-// The kinds of message. `APPEND_NO_SPACE` encodes `AppendResponse::NoRoom`, and `QUIESCE` encodes `Message::Rest`.
-const PRE_VOTE: u8 = 1;
-const PRE_VOTE_RESPONSE: u8 = 2;
-const REQUEST_VOTE: u8 = 3;
-const REQUEST_VOTE_RESPONSE: u8 = 4;
-const APPEND: u8 = 5;
-const APPEND_ACCEPTED: u8 = 6;
-const APPEND_REJECTED: u8 = 7;
-const HEARTBEAT: u8 = 8;
-const HEARTBEAT_RESPONSE: u8 = 9;
-const TIMEOUT_NOW: u8 = 10;
-const PROPOSE: u8 = 11;
-const PROPOSE_RESPONSE: u8 = 12;
-const READ_INDEX: u8 = 13;
-const READ_INDEX_RESPONSE: u8 = 14;
-const INSTALL_SNAPSHOT: u8 = 15;
-const TRANSFER_LEADERSHIP: u8 = 16;
-const PROPOSE_CONF_CHANGE: u8 = 17;
-const APPEND_STATE_MISSING: u8 = 18;
-const AM_I_MEMBER: u8 = 19;
-const REMOVED: u8 = 20;
-const JOIN: u8 = 21;
-const JOIN_REFUSED: u8 = 22;
-const APPEND_NO_SPACE: u8 = 23;
-const QUIESCE: u8 = 24;
-const WANT_LEADERSHIP: u8 = 25;
 
 /// A Raft message without its sender and receiver.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -26,17 +26,26 @@ impl Lane {
             | Message::RequestVoteResponse { .. }
             | Message::AppendEntriesResponse(_)
             | Message::Heartbeat { .. }
-            | Message::Rest { .. }
+            | Message::Quiesce { .. }
             | Message::HeartbeatResponse { .. }
             | Message::TimeoutNow
             | Message::TransferLeadership { .. }
-            | Message::WantLeadership
+            | Message::StaleTerm
+            | Message::LeadershipRequest
+            | Message::LeadershipOffer
+            | Message::WillingToLead
+            | Message::WakeUp
             | Message::ProposeConfChange { .. }
             | Message::ProposeResponse { .. }
             | Message::ReadIndex { .. }
             | Message::ReadIndexResponse { .. }
-            | Message::AmIMember
-            | Message::Removed { .. }
+            | Message::BarrierRequest { .. }
+            | Message::BarrierResponse { .. }
+            | Message::MembershipRequest
+            | Message::RemovalNotice(_)
+            | Message::CommitNotice(_)
+            | Message::HistoryRequest { .. }
+            | Message::HistoryResponse(_)
             | Message::Join(_)
             | Message::JoinRefused(_) => Self::Control,
         }

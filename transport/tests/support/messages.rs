@@ -1,12 +1,14 @@
-//! A sample of each kind of message. The golden files hold their bytes: add samples, and change none.
+//! A sample of each kind of message. The golden files hold their bytes.
 
 use bytes::Bytes;
 use multiraft_engine::block::{Block, EntryKind};
 use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::effects::{Refusal, Snapshot};
+use multiraft_engine::raft::formats::Announcement;
+use multiraft_engine::raft::lineage::{HistorySummary, Lineage, Mark};
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::raft::message::{
-    AppendResponse, JoinRefusal, JoinRequest, Message, VoteRequest,
+    AppendResponse, JoinRefusal, JoinRequest, Message, Report, VoteRequest,
 };
 use multiraft_engine::types::{GroupId, Index, Term};
 use multiraft_transport::Error;
@@ -20,14 +22,10 @@ pub fn every_item() -> Vec<Item> {
     common_messages()
         .into_iter()
         .chain(rare_messages())
+        .chain(extension_messages())
         .map(|message| Item {
             group: GroupId(3),
-            term: match &message {
-                Message::ProposeResponse {
-                    outcome: Err(_), ..
-                } => Term::ZERO, // it belongs to none
-                _ => Term(11),
-            },
+            term: Term(11),
             message,
         })
         .collect()
@@ -75,7 +73,7 @@ fn common_messages() -> Vec<Message> {
         Message::AppendEntriesResponse(rejected),
         Message::TimeoutNow,
         Message::TransferLeadership { to: id(3) },
-        Message::WantLeadership,
+        Message::LeadershipRequest,
         Message::InstallSnapshot {
             snapshot: Snapshot {
                 index: Index(9),
@@ -134,7 +132,14 @@ fn rare_messages() -> Vec<Message> {
             .map(|node: u16| (id(node.into()), local(node)))
             .into(),
         incarnations: [(id(1), 71)].into(),
-        formats: [(id(1), 2)].into(),
+        formats: [(
+            id(1),
+            Announcement {
+                format: 3,
+                founded_in: 2,
+            },
+        )]
+        .into(),
         ..ConfChange::new(Transition::Implicit, changes)
     };
     let before = Membership {
@@ -143,17 +148,18 @@ fn rare_messages() -> Vec<Message> {
     };
     let joint = before.changed(&change, Index(7)).unwrap();
     let mut messages = vec![
-        Message::Rest {
+        Message::Quiesce {
             commit: Index(4),
             ticks: 100,
         },
         Message::AppendEntriesResponse(AppendResponse::NoRoom { last: Index(6) }),
         Message::AppendEntriesResponse(AppendResponse::StateMissing { from: Index(6) }),
-        Message::AmIMember,
-        Message::Removed {
+        Message::MembershipRequest,
+        Message::RemovalNotice(Report {
             membership: joint.into(),
             applied: Index(8),
-        },
+            history: None,
+        }),
         Message::ProposeConfChange {
             request: 4,
             change: Box::new(change),
@@ -162,6 +168,7 @@ fn rare_messages() -> Vec<Message> {
             node: id(6),
             incarnation: 76,
             member: member(6),
+            lacks_barrier: true,
         })),
     ];
     let reasons = [
@@ -184,6 +191,48 @@ fn rare_messages() -> Vec<Message> {
     ];
     messages.extend(reasons.map(Message::JoinRefused));
     messages
+}
+
+fn extension_messages() -> Vec<Message> {
+    let mark = Mark {
+        term: Term(2),
+        first_index: Index(5),
+        previous_term: Term(1),
+        random: 9,
+    };
+    let summary = HistorySummary {
+        lineage: Lineage {
+            founding: Some(7),
+            marks: [mark].into(),
+        },
+        commit: (Index(6), Term(2)),
+        leads: true,
+        nonce: 12,
+        acknowledged: Index(4),
+    };
+    let report = Report {
+        membership: Membership::default().into(),
+        applied: Index(3),
+        history: Some(Box::new(summary)),
+    };
+    vec![
+        Message::StaleTerm,
+        Message::LeadershipOffer,
+        Message::WillingToLead,
+        Message::WakeUp,
+        Message::BarrierRequest { nonce: 12 },
+        Message::BarrierResponse {
+            nonce: 12,
+            index: Some(Index(6)),
+        },
+        Message::BarrierResponse {
+            nonce: 12,
+            index: None,
+        },
+        Message::CommitNotice(report.clone()),
+        Message::HistoryRequest { nonce: 12 },
+        Message::HistoryResponse(report),
+    ]
 }
 
 pub fn frame(items: &[Item]) -> Vec<u8> {

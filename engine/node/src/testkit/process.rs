@@ -69,7 +69,7 @@ impl<M: StateMachine, P, R> Process<M, P, R> {
             if description.standing == Standing::Left {
                 // The node has left this group. A crash may have interrupted the deletion of its state.
                 finish_deletion(stored.group, &*machine, &*store)?;
-                shard.restore_left(&stored, description.membership);
+                shard.restore_left(&stored, description);
                 left.insert(stored.group);
             } else {
                 shard.restore(&stored, load(&stored, description, &*machine, &*store)?);

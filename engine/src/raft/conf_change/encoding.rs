@@ -5,36 +5,29 @@
 //! changes:       u16 count × {u8 kind, u32 node}
 //! addresses:     u16 count × {u32 node, u16 port, u16 length, host name}
 //! incarnations:  u16 count × {u32 node, u64 random id of the node's data directory}
-//! formats:       u16 count × {u32 node, u32 newest version of commands that the node supports}     only in version 3
+//! formats:       u16 count × {u32 node, u32 newest command format that the node supports, u32 founding format}
 //! ```
-//! All integers are little endian.
-
-use std::collections::BTreeMap;
+//! All integers are little endian. The versions below [`ENCODING_VERSION`] differ only in their formats, which [`crate::migrate`] reads.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{Change, ConfChange, MAX_STEPS, Transition};
+use crate::migrate;
+use crate::raft::extensions::formats::Announcement;
 use crate::raft::membership::{
-    MembershipError, put_address, put_formats, put_incarnations, take_address, take_formats,
-    take_incarnations,
+    MembershipError, put_address, put_incarnations, put_map, take_address, take_incarnations,
+    take_map, take_node,
 };
-use crate::types::{Index, NodeId};
+use crate::types::Index;
 
-/// The encoding version of a change whose `formats` are empty.
-const ENCODING_VERSION: u8 = 2;
-/// The encoding version of a change that also carries [`ConfChange::formats`].
-const ENCODING_VERSION_WITH_FORMATS: u8 = 3;
+const ENCODING_VERSION: u8 = 4;
 
 impl ConfChange {
     /// Encodes the change as the payload of a log entry.
     #[expect(clippy::expect_used, reason = "it encodes this node's own data")]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
-        out.put_u8(if self.formats.is_empty() {
-            ENCODING_VERSION
-        } else {
-            ENCODING_VERSION_WITH_FORMATS
-        });
+        out.put_u8(ENCODING_VERSION);
         out.put_u8(match self.transition {
             Transition::Auto => 0,
             Transition::Implicit => 1,
@@ -54,44 +47,35 @@ impl ConfChange {
             out.put_u8(kind);
             out.put_u32_le(id.get());
         }
-        out.put_u16_le(u16::try_from(self.addresses.len()).expect("bounded by the members"));
-        for (id, address) in &self.addresses {
-            out.put_u32_le(id.get());
-            put_address(&mut out, address);
-        }
+        put_map(&mut out, &self.addresses, put_address);
         put_incarnations(&mut out, &self.incarnations);
-        if !self.formats.is_empty() {
-            put_formats(&mut out, &self.formats);
-        }
+        put_map(&mut out, &self.formats, |out, announcement| {
+            out.put_u32_le(announcement.format);
+            out.put_u32_le(announcement.founded_in);
+        });
         out.freeze()
     }
 
     /// Reads what [`ConfChange::encode`] wrote.
     pub fn decode(mut bytes: &[u8]) -> Result<Self, MembershipError> {
         let bytes = &mut bytes;
-        let malformed = |_| MembershipError::Malformed;
-        let version = bytes.try_get_u8().map_err(malformed)?;
-        let transition = match bytes.try_get_u8().map_err(malformed)? {
+        let version = bytes.try_get_u8()?;
+        let transition = match bytes.try_get_u8()? {
             0 => Transition::Auto,
             1 => Transition::Implicit,
             2 => Transition::Explicit,
             _ => return Err(MembershipError::Malformed),
         };
-        let expected = bytes.try_get_u64_le().map_err(malformed)?;
+        let expected = bytes.try_get_u64_le()?;
         let mut changes = Vec::new();
-        for _ in 0..bytes.try_get_u16_le().map_err(malformed)? {
+        for _ in 0..bytes.try_get_u16_le()? {
             changes.push(take_change(bytes)?);
         }
-        let mut addresses = BTreeMap::new();
-        for _ in 0..bytes.try_get_u16_le().map_err(malformed)? {
-            let id = take_node(bytes)?;
-            addresses.insert(id, take_address(bytes)?);
-        }
+        let addresses = take_map(bytes, take_address)?;
         let incarnations = take_incarnations(bytes)?;
         let formats = match version {
-            ENCODING_VERSION => BTreeMap::new(),
-            ENCODING_VERSION_WITH_FORMATS => take_formats(bytes)?,
-            _ => return Err(MembershipError::Malformed),
+            ENCODING_VERSION => take_map(bytes, take_announcement)?,
+            _ => migrate::take_announcements(version, bytes)?,
         };
         if !bytes.is_empty() || changes.len() > MAX_STEPS {
             return Err(MembershipError::Malformed);
@@ -107,15 +91,15 @@ impl ConfChange {
     }
 }
 
-fn take_node(bytes: &mut &[u8]) -> Result<NodeId, MembershipError> {
-    let id = bytes
-        .try_get_u32_le()
-        .map_err(|_| MembershipError::Malformed)?;
-    NodeId::new(id).ok_or(MembershipError::Malformed)
+fn take_announcement(bytes: &mut &[u8]) -> Result<Announcement, MembershipError> {
+    Ok(Announcement {
+        format: bytes.try_get_u32_le()?,
+        founded_in: bytes.try_get_u32_le()?,
+    })
 }
 
 fn take_change(bytes: &mut &[u8]) -> Result<Change, MembershipError> {
-    let kind = bytes.try_get_u8().map_err(|_| MembershipError::Malformed)?;
+    let kind = bytes.try_get_u8()?;
     let id = take_node(bytes)?;
     match kind {
         1 => Ok(Change::Voter(id)),

@@ -324,14 +324,14 @@ fn every_byte_out_of_range_is_refused() {
     };
     let bytes = change.encode();
     // version, transition, expected (8), changes (2), kind, id (4), addresses (2), id (4), port (2),
-    // length (2), "n4", incarnations (2), id (4), incarnation (8)
+    // length (2), "n4", incarnations (2), id (4), incarnation (8), formats (2)
     assert_eq!(
         bytes.len(),
-        1 + 1 + 8 + 2 + 1 + 4 + 2 + 4 + 2 + 2 + 2 + 2 + 4 + 8
+        1 + 1 + 8 + 2 + 1 + 4 + 2 + 4 + 2 + 2 + 2 + 2 + 4 + 8 + 2
     );
     for (case, at, with) in [
         ("an older version", 0, vec![1]),
-        ("a newer version", 0, vec![3]),
+        ("a newer version", 0, vec![5]),
         ("an unknown transition", 1, vec![3]),
         ("a change more than there are", 10, vec![9]),
         ("kind 0", 12, vec![0]),

@@ -67,8 +67,7 @@ mod readiness;
 use crate::raft::Group;
 use crate::raft::effects::Snapshot;
 use crate::raft::lifecycle::Votes;
-use crate::raft::membership::Membership;
-use crate::raft::rpc::Rpc;
+use crate::raft::message::Message;
 use crate::types::{Index, NodeId, Term};
 
 /// The barrier of a joining or quarantined replica, and the state of the request for it.
@@ -112,23 +111,6 @@ impl Barrier {
     }
 }
 
-impl Membership {
-    /// Returns the barrier that a joining witness has stored.
-    ///
-    /// A membership is stored together with a *history summary*, which normally describes the replica's log. A joining witness
-    /// has no log yet, and uses the summary's `commit` field for its barrier. Index zero in that field means that none is stored.
-    pub(in crate::raft) fn stored_barrier(&self) -> Option<(Term, Index)> {
-        let (index, term) = self.history_summary()?.commit;
-        (index > Index::ZERO).then_some((term, index))
-    }
-
-    /// Drops the history summary from a peer's membership. A new replica would mistake the peer's commit index in it for a stored
-    /// barrier.
-    pub(crate) fn drop_history_summary(&mut self) {
-        self.take_history_summary();
-    }
-}
-
 impl Group {
     /// Returns the barrier of a joining or quarantined replica, once it has one.
     pub(in crate::raft) fn barrier(&self) -> Option<(Term, Index)> {
@@ -152,16 +134,30 @@ impl Group {
             return;
         };
         for node in nodes {
-            self.send(node, Rpc::BarrierRequest { nonce });
+            self.send(node, Message::BarrierRequest { nonce });
         }
     }
 
     /// Records the barrier from a response in `term`. A response without an `index` is a refusal, and is ignored. The sender may be
     /// a member that this replica does not know.
-    pub(in crate::raft) fn on_barrier_response(&mut self, term: Term, index: Option<Index>) {
+    ///
+    /// The response must repeat this replica's `nonce`. Otherwise:
+    ///
+    /// 1. A response to an earlier replica of this node is delayed in the network.
+    /// 2. That replica acknowledges further entries, and is lost.
+    /// 3. The new replica takes the delayed response as its barrier, and votes for a candidate that lacks those entries.
+    pub(in crate::raft) fn on_barrier_response(
+        &mut self,
+        nonce: u64,
+        term: Term,
+        index: Option<Index>,
+    ) {
         let (Some(barrier), Some(index)) = (self.lifecycle.barrier_mut(), index) else {
             return;
         };
+        if barrier.nonce != nonce {
+            return;
+        }
         // Each response is a safe barrier, and the lowest is kept, because it refuses the fewest candidates. For example, the change at
         // index 20 has added this replica. A barrier at index 25 would refuse each candidate whose last change is the one at index 20.
         let is_lowest = barrier.position.is_none_or(|(_, current)| index < current);

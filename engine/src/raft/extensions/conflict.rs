@@ -33,7 +33,7 @@ use std::collections::BTreeMap;
 
 use super::lineage::HistorySummary;
 use crate::raft::membership::{MAX_MEMBERS, Membership};
-use crate::raft::rpc::{Rpc, Sender};
+use crate::raft::message::{Message, Sender};
 use crate::raft::{Group, Joins, Role};
 use crate::types::{Index, NodeId, Term};
 
@@ -162,7 +162,7 @@ impl Group {
         if is_new {
             self.learn_addresses(&membership);
             // The rival receives this replica's membership and summary, so that it can detect the conflict too.
-            self.send_report(sender.node, Rpc::HistoryResponse);
+            self.send_report(sender.node, Message::HistoryResponse);
         }
         let rival = Rival {
             incarnation: sender.incarnation,

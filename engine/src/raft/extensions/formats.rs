@@ -1,6 +1,6 @@
 //! The command format of a group: a version number that makes rolling upgrades safe.
 //!
-//! A release that adds or changes state machine commands has a higher format ([`crate::config::Config::command_format`]). Each
+//! A program that adds or changes the commands of its state machine has a higher format ([`crate::config::Config::command_format`]). Each
 //! member **announces** its node's format by proposing a configuration change. The group records the format when it applies that change.
 //! The **group's format** ([`Formats::in_force`]) rises to the lowest format among the members that apply commands. Those are all
 //! members except witnesses, which vote but store no data.
@@ -11,81 +11,53 @@
 //! 2. The other two can neither apply nor skip that command, so they halt.
 //! 3. The group depends on the one upgraded node.
 //!
-//! Nodes may be upgraded one at a time, and downgraded again as long as one member still has the old release. Once all have
+//! Nodes may be upgraded one at a time, and downgraded again as long as one member still has the old format. Once all have
 //! announced the new format, its commands may be in the log. The group's format therefore never decreases. A node that is downgraded
 //! after that point halts at the first command of the new format.
 //!
 //! # The founding format
 //!
-//! A group also records its **founding format**: the format of the nodes that created it. A release can thus enable a behaviour only
-//! in groups that no older release has created.
-//!
-//! The founding format has no field of its own, because earlier releases would not preserve a new field. It is **packed** into the upper
-//! half of an existing `u32` that holds a format. Two numbers are packed in this way:
-//!
-//! | Packed number | Lower 16 bits | Upper 16 bits |
-//! |---|---|---|
-//! | `Formats::group_format` | The group's format | The founding format |
-//! | An announcement | The announcing node's format | The founding format in that node's copy of the membership |
-//!
-//! For example, `0x0002_0003` in `group_format` stands for a group that was created with format 2, and has since risen to format 3.
+//! A group also records its **founding format**: the format of the nodes that created it. A state machine can thus enable a behaviour only
+//! in groups that no node of a lower format has created.
 
 use std::collections::BTreeMap;
 
-use crate::compat::history::AttachedSummary;
 use crate::raft::conf_change::{Change, ConfChange, Transition};
-use crate::raft::membership::founders::Founders;
 use crate::raft::membership::{MemberRole, Membership};
 use crate::raft::proposals::NO_REQUEST;
 use crate::raft::{Group, Role};
 use crate::types::NodeId;
 
-/// The command format that every release supports.
+/// The command format that every node supports.
 pub const FIRST_FORMAT: u32 = 1;
-
-/// The number of low bits of a packed number that hold the format.
-const FORMAT_BITS: u32 = 16;
-
-/// Packs a format and the group's founding format into one number.
-fn pack(format: u32, founded_in: u32) -> u32 {
-    format | founded_in << FORMAT_BITS
-}
-
-/// Reverses [`pack`], and returns `(format, founded_in)`.
-fn unpack(packed: u32) -> (u32, u32) {
-    (packed % (1 << FORMAT_BITS), packed >> FORMAT_BITS)
-}
-
-/// Returns the format in a packed number, without the founding format.
-fn unpack_format(packed: u32) -> u32 {
-    let (format, _) = unpack(packed);
-    format
-}
 
 /// The command formats of a group and of its members. A format is the version number of the state machine's commands.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Formats {
-    /// A packed number. Its lower bits hold the group's format, where zero means [`FIRST_FORMAT`]. Its upper bits hold the founding
-    /// format, where zero means unknown.
-    pub(in crate::raft) group_format: u32,
+    /// The group's format, where zero means [`FIRST_FORMAT`].
+    pub(crate) group_format: u32,
+    /// The founding format, where zero means unknown.
+    pub(crate) founded_in: u32,
     /// The format that each member has announced. Members with only [`FIRST_FORMAT`] are omitted.
-    ///
-    /// A value must be unpacked before use: this release stores the plain format, but an earlier release stores the packed announcement.
-    pub(in crate::raft) known: BTreeMap<NodeId, u32>,
-    /// Checksums of the group's initial members. This field is unrelated to formats. It belongs in [`Membership`], which contains this
-    /// struct, but a new private field there would break the public API.
-    pub(in crate::raft) founders: Founders,
-    /// A summary of the replica's log, which is here for the same reason. It is set only while a membership is stored or sent.
-    pub(crate) history_summary: AttachedSummary,
+    pub(crate) known: BTreeMap<NodeId, u32>,
+}
+
+/// The formats that a member announces in a configuration change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Announcement {
+    /// The newest format that the member's node supports.
+    pub format: u32,
+    /// The founding format in the member's copy of the membership.
+    pub founded_in: u32,
 }
 
 impl Formats {
     /// Returns the formats of a group that is created on a node with this format.
     ///
-    /// [`Self::in_force`] still returns [`FIRST_FORMAT`], because another initial member may run an older release.
+    /// [`Self::in_force`] still returns [`FIRST_FORMAT`], because another initial member may have a lower format.
     pub fn founding(format: u32) -> Self {
         Self {
-            group_format: pack(0, format), // The group's format is 0, which means `FIRST_FORMAT`.
+            founded_in: format,
             ..Self::default()
         }
     }
@@ -94,56 +66,51 @@ impl Formats {
     ///
     /// Initial members with different formats agree on the lowest one, once each has announced its own.
     pub fn founded_in(&self) -> u32 {
-        let (_, founded_in) = unpack(self.group_format);
-        founded_in
+        self.founded_in
     }
 
     /// Returns the group's format: the newest one that proposals may use.
     pub fn in_force(&self) -> u32 {
-        unpack_format(self.group_format).max(FIRST_FORMAT)
+        self.group_format.max(FIRST_FORMAT)
     }
 
     /// Returns the newest format that this member has announced, or [`FIRST_FORMAT`] if it has announced none.
     pub fn of(&self, node: NodeId) -> u32 {
-        let known = self.known.get(&node);
-        known.map_or(FIRST_FORMAT, |&packed| unpack_format(packed))
+        self.known.get(&node).copied().unwrap_or(FIRST_FORMAT)
     }
 
-    /// Returns the formats after a configuration change. `announcements` maps each announcing node to its packed number.
-    /// `data_members` lists the members that apply commands.
+    /// Returns the formats after a configuration change. `data_members` lists the members that apply commands.
     pub(in crate::raft) fn changed(
         &self,
-        announcements: &BTreeMap<NodeId, u32>,
+        announcements: &BTreeMap<NodeId, Announcement>,
         data_members: impl Iterator<Item = NodeId>,
     ) -> Self {
         let format_of = |id| match announcements.get(&id) {
-            Some(&packed) => unpack_format(packed),
+            Some(announcement) => announcement.format,
             None => self.of(id),
         };
         let by_member: BTreeMap<NodeId, u32> = data_members.map(|id| (id, format_of(id))).collect();
         let lowest = by_member.values().min().copied().unwrap_or(FIRST_FORMAT);
-        let (mut group_format, founded_in) = unpack(self.group_format);
+        let mut group_format = self.group_format;
         // The group's format never decreases. It stays zero, which stands for the first format, until all data members have a newer one.
         if lowest > FIRST_FORMAT {
             group_format = group_format.max(lowest);
         }
         // The group keeps the lowest announced founding format. For example, 3 and 2 give 2, while 3 and 0 (unknown) give 0.
-        // An announcement of `FIRST_FORMAT` is skipped, because it would always reset the founding format to 0. Such an announcement
-        // comes from a node that was downgraded to a release without founding formats.
-        let unpacked = announcements.values().map(|&packed| unpack(packed));
-        let from_newer_releases = unpacked.filter(|(format, _)| *format > FIRST_FORMAT);
-        let announced_founding_formats = from_newer_releases.map(|(_, founded_in)| founded_in);
-        let founded_in = announced_founding_formats.fold(founded_in, u32::min);
+        // An announcement of `FIRST_FORMAT` is skipped. It comes from a downgraded node, and in a stored log it may name no founding format.
+        let counted = announcements.values().filter(|it| it.format > FIRST_FORMAT);
+        let founded_in = counted
+            .map(|it| it.founded_in)
+            .fold(self.founded_in, u32::min);
         let is_above_first_format = |&(_, format): &(NodeId, u32)| format > FIRST_FORMAT;
         let known = by_member
             .into_iter()
             .filter(is_above_first_format)
             .collect();
         Self {
-            group_format: pack(group_format, founded_in),
+            group_format,
+            founded_in,
             known,
-            founders: self.founders,
-            history_summary: AttachedSummary::default(),
         }
     }
 }
@@ -212,7 +179,10 @@ impl Group {
             self.format.retry_ticks -= 1;
             return;
         }
-        let announcement = pack(self.format.supported, self.membership.formats.founded_in());
+        let announcement = Announcement {
+            format: self.format.supported,
+            founded_in: self.membership.formats.founded_in,
+        };
         // The change alters no member. It only carries the announcement, and is valid only for the current membership.
         let change = ConfChange {
             expected: Some(self.membership.index),
@@ -238,6 +208,10 @@ mod tests {
         NodeId::new(id).expect("not zero")
     }
 
+    fn announced(format: u32, founded_in: u32) -> Announcement {
+        Announcement { format, founded_in }
+    }
+
     #[test]
     fn the_group_format_rises_once_all_members_support_it_and_never_falls() {
         let mut formats = Formats::default();
@@ -251,9 +225,12 @@ mod tests {
             (vec![], vec![2, 3, 4], 2), // an old node joins
             (vec![(4, 3), (3, 3)], vec![2, 3, 4], 3),
             (vec![(2, 1)], vec![2, 3, 4], 3),
+            (vec![(2, 70_000)], vec![2], 70_000),
         ] {
-            let reported: BTreeMap<NodeId, u32> =
-                reported.iter().map(|&(n, f)| (id(n), f)).collect();
+            let reported: BTreeMap<_, _> = reported
+                .iter()
+                .map(|&(n, f)| (id(n), announced(f, 0)))
+                .collect();
             formats = formats.changed(&reported, members.iter().copied().map(id));
             assert_eq!(
                 formats.in_force(),
@@ -282,9 +259,10 @@ mod tests {
         let mut members = Membership::new((1..).map(id).zip(roles.map(member)).collect());
         // Each row has the announcing node, its format, and the expected usable format.
         for (node, format, usable) in [(1, 2, 1), (2, 2, 2), (2, 1, 1), (2, 2, 2)] {
-            members.formats = members
-                .formats
-                .changed(&[(id(node), format)].into(), [1, 2].map(id).into_iter());
+            members.formats = members.formats.changed(
+                &[(id(node), announced(format, 0))].into(),
+                [1, 2].map(id).into_iter(),
+            );
             assert_eq!(members.usable_format(), usable, "{members:?}");
         }
     }
@@ -296,15 +274,16 @@ mod tests {
         };
         let (new, old) = (Formats::founding(2), Formats::default());
         assert_eq!((new.founded_in(), new.in_force()), (2, 1));
-        let both = announce(&announce(&new, 1, pack(2, 2)), 2, pack(2, 2));
+        let both = announce(&announce(&new, 1, announced(2, 2)), 2, announced(2, 2));
         assert_eq!((both.founded_in(), both.in_force()), (2, 2));
         assert_eq!(
-            announce(&both, 1, FIRST_FORMAT).founded_in(),
+            announce(&both, 1, announced(FIRST_FORMAT, 0)).founded_in(),
             2,
             "a rollback"
         );
         // Node 2 announces format 2 without a founding format, so both replicas agree that the founding format is unknown.
-        let [new, old] = [new, old].map(|own| announce(&announce(&own, 1, pack(2, 2)), 2, 2));
+        let [new, old] =
+            [new, old].map(|own| announce(&announce(&own, 1, announced(2, 2)), 2, announced(2, 0)));
         assert_eq!((new.founded_in(), &new), (0, &old));
     }
 }

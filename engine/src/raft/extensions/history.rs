@@ -48,8 +48,7 @@ use super::conflict::Conflict;
 use super::lineage::Lineage;
 use crate::raft::Group;
 use crate::raft::membership::Membership;
-use crate::raft::message::Scope;
-use crate::raft::rpc::{Incoming, Rpc, Sender};
+use crate::raft::message::{Message, Scope, Sender};
 use crate::types::{NodeId, Term};
 
 /// A replica's lineage, and the state of its checks of peers.
@@ -58,7 +57,7 @@ pub(in crate::raft) struct History {
     pub(in crate::raft) lineage: Lineage,
     /// The leader's lineage, while this log still ends in entries that the leader will overwrite. It replaces `lineage` afterwards.
     lineage_to_adopt: Option<Box<Lineage>>,
-    /// Whether the replica's metadata in the log ([`Group::stored_membership`], which includes the lineage) is out of date.
+    /// Whether the replica's description in the log ([`Group::description`], which includes the lineage) is out of date.
     pub(in crate::raft) needs_write: bool,
     /// A number that differs at each start of the replica. It identifies the responses to its requests, and seeds its marks.
     nonce: u64,
@@ -77,7 +76,7 @@ pub(in crate::raft) struct History {
 #[derive(Debug, Default)]
 struct PendingChecks {
     /// The messages that wait for their sender's summary.
-    deferred: Vec<Incoming>,
+    deferred: Vec<Deferred>,
     /// The peers that were asked for their summaries in this tick, and have not responded.
     requested_peers: Vec<NodeId>,
     /// A leader that has passed its check and is not followed yet.
@@ -86,32 +85,39 @@ struct PendingChecks {
     idle_ticks: u32,
 }
 
+/// A message that waits for its sender's summary.
+#[derive(Debug)]
+struct Deferred {
+    sender: Sender,
+    message: Message,
+}
+
 /// A leader that has passed its check.
 #[derive(Debug)]
 struct VerifiedLeader {
     sender: Sender,
-    /// `None` for a leader of an earlier release, which sends no summary.
-    lineage: Option<Lineage>,
+    lineage: Lineage,
 }
 
 impl History {
-    /// Creates the state at the replica's start. On disk, the lineage is part of the membership, so it is moved out of `stored`.
-    pub(in crate::raft) fn restore(stored: &mut Membership, seed: u64, incarnation: u64) -> Self {
+    /// Creates the state at the replica's start, from the stored lineage and membership.
+    pub(in crate::raft) fn restore(
+        lineage: Lineage,
+        stored: &Membership,
+        seed: u64,
+        incarnation: u64,
+    ) -> Self {
         Self {
-            lineage: stored.take_history_summary().unwrap_or_default().lineage,
+            lineage,
             lineage_to_adopt: None,
             needs_write: false,
-            // The nonce is sent in a message field that normally holds a log index. Its top bit is set, unlike that of a real index.
+            // The top bit keeps the nonce from being 0, which stands for a summary that responds to no request.
             nonce: mix(mix(seed, incarnation), stored.index.0) | 1 << 63,
             verified_term_and_incarnation: None,
             pending: None,
             conflict: None,
             export: Export::Disabled,
         }
-    }
-
-    pub(in crate::raft) fn nonce(&self) -> u64 {
-        self.nonce
     }
 
     /// Whether a check or a conflict needs ticks.
@@ -147,28 +153,27 @@ fn mix(seed: u64, number: u64) -> u64 {
 }
 
 /// Whether only a leader sends this kind of message.
-fn is_from_leader(rpc: &Rpc) -> bool {
-    rpc.scope() == Scope::Leader || matches!(rpc, Rpc::TimeoutNow)
+fn is_from_leader(message: &Message) -> bool {
+    message.scope() == Scope::Leader || matches!(message, Message::TimeoutNow)
 }
 
-fn is_from_candidate(rpc: &Rpc) -> bool {
-    matches!(rpc, Rpc::PreVote(_) | Rpc::RequestVote(_))
+fn is_from_candidate(message: &Message) -> bool {
+    matches!(message, Message::PreVote(_) | Message::RequestVote(_))
 }
 
 impl Group {
     /// Handles the messages of the history check. Passes any other message on to Raft once its sender is known to have this
     /// replica's history.
-    pub(in crate::raft) fn check_history(&mut self, sender: Sender, rpc: Rpc) {
-        match rpc {
-            Rpc::HistoryRequest { nonce } => self.on_history_request(sender, nonce),
-            Rpc::HistoryUnsupported => self.on_history_unsupported(sender),
+    pub(in crate::raft) fn check_history(&mut self, sender: Sender, message: Message) {
+        match message {
+            Message::HistoryRequest { nonce } => self.on_history_request(sender, nonce),
             // Each of these reports holds the sender's summary and its membership.
-            Rpc::HistoryResponse(report)
-            | Rpc::RemovalNotice(report)
-            | Rpc::CommitNotice(report) => self.on_history_summary(sender, report),
+            Message::HistoryResponse(report)
+            | Message::RemovalNotice(report)
+            | Message::CommitNotice(report) => self.on_history_summary(sender, report),
             _ if self.is_rival(sender) => {} // A rival's messages are ignored.
-            _ if self.needs_check(sender, &rpc) => self.defer_until_checked(sender, rpc),
-            _ => self.on_history_checked_message(sender, rpc),
+            _ if self.needs_check(sender, &message) => self.defer_until_checked(sender, message),
+            _ => self.on_history_checked_message(sender, message),
         }
     }
 
@@ -176,14 +181,14 @@ impl Group {
     ///
     /// Each leader needs a check. A candidate needs one only in the two cases below, and only if this replica's history is *established*:
     /// its membership records any incarnation, or it has both a lineage and a committed entry.
-    fn needs_check(&self, sender: Sender, rpc: &Rpc) -> bool {
+    fn needs_check(&self, sender: Sender, message: &Message) -> bool {
         if self.is_quarantined() {
             return false; // A quarantined replica may have lost votes or entries, so it neither follows nor votes.
         }
-        if is_from_leader(rpc) {
+        if is_from_leader(message) {
             return !self.is_verified_leader(sender);
         }
-        let (Rpc::PreVote(request) | Rpc::RequestVote(request)) = rpc else {
+        let (Message::PreVote(request) | Message::RequestVote(request)) = message else {
             return false;
         };
         let is_incarnation_recorded =

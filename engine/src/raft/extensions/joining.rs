@@ -32,8 +32,7 @@ pub(in crate::raft) use self::goal::MembershipGoal;
 
 use crate::raft::conf_change::{Change, ChangeError, ConfChange, Transition};
 use crate::raft::membership::MemberRole;
-use crate::raft::message::{JoinRefusal, JoinRequest};
-use crate::raft::rpc::Rpc;
+use crate::raft::message::{JoinRefusal, JoinRequest, Message};
 use crate::raft::{Group, Joins, Role};
 use crate::types::{Index, NodeId};
 
@@ -64,14 +63,8 @@ pub(in crate::raft) struct JoinRound {
 impl Group {
     /// Handles a `Join` request. A follower forwards it to the leader, unless another member has already forwarded it.
     ///
-    /// `from` is the joining node, or the member that has forwarded the request. `lacks_barrier` is set by a witness that has no
-    /// barrier yet.
-    pub(in crate::raft) fn on_join(
-        &mut self,
-        from: NodeId,
-        request: JoinRequest,
-        lacks_barrier: bool,
-    ) {
+    /// `from` is the joining node, or the member that has forwarded the request.
+    pub(in crate::raft) fn on_join(&mut self, from: NodeId, request: JoinRequest) {
         // A joining replica cannot act for the group yet. A request with this node's own id is a delayed one, or from another process.
         if self.must_join() || request.node == self.node {
             return;
@@ -81,21 +74,14 @@ impl Group {
         let is_forwarded = from != request.node;
         if matches!(self.role, Role::Leader(_)) {
             self.effects().learned.push((request.node, address));
-            self.update_lacks_barrier(request.node, lacks_barrier);
+            self.update_lacks_barrier(request.node, request.lacks_barrier);
             if let Err(reason) = self.append_join_change(&request) {
-                self.send(request.node, Rpc::JoinRefused(reason));
+                self.send(request.node, Message::JoinRefused(reason));
             }
         } else if !is_forwarded && let Some(leader) = self.leader.filter(|&id| id != request.node) {
             // The joining node may be a wiped node that this follower still regards as its leader. The request must not go back to it.
             self.effects().learned.push((request.node, address));
-            let request = Box::new(request);
-            self.send(
-                leader,
-                Rpc::Join {
-                    request,
-                    lacks_barrier,
-                },
-            );
+            self.send(leader, Message::Join(Box::new(request)));
         }
     }
 
@@ -146,7 +132,7 @@ impl Group {
             && !self.configuration.contains(request.node)
             && let Err(reason) = self.append_join_change(&request)
         {
-            self.send(request.node, Rpc::JoinRefused(reason));
+            self.send(request.node, Message::JoinRefused(reason));
         }
     }
 

@@ -25,24 +25,29 @@
 //! |---|---|
 //! | `lineage/summary.rs` | The summary that a replica sends, and what it proves about a log |
 //! | `lineage/comparison.rs` | The comparison of two histories |
+//! | `lineage/encoding.rs` | The bytes of a lineage and of a summary |
 
 mod comparison;
+mod encoding;
 mod summary;
 
 pub(in crate::raft) use self::comparison::{Evidence, Relation};
-pub(crate) use self::summary::HistorySummary;
+pub use self::summary::HistorySummary;
+
+use std::sync::Arc;
 
 use crate::raft::log::RaftLog;
 use crate::types::{Index, Term};
 
-/// The number of marks that remain when a lineage is pruned. Release 0.4.0 reads only this many.
+/// The number of marks that remain when a lineage is pruned.
 pub(crate) const RETAINED_MARKS: usize = 16;
 /// The maximum number of marks. A lineage is not pruned while a member lags behind, so it can grow to this size.
 pub(crate) const MAX_MARKS: usize = 256;
 
 /// The identity of one leader's term: its position in the log, and a random number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Mark {
+pub struct Mark {
+    /// The leader's term.
     pub term: Term,
     /// The index of the leader's first entry.
     pub first_index: Index,
@@ -68,11 +73,11 @@ impl Mark {
 
 /// The marks of one log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Lineage {
-    /// The random number of the leader that wrote entry 1. `None` if the group began from a backup, or on an earlier release.
+pub struct Lineage {
+    /// The random number of the leader that wrote entry 1. `None` if the group began from a backup, or its first entries have no marks.
     pub founding: Option<u32>,
-    /// The marks, in ascending order of term.
-    pub marks: Box<[Mark]>,
+    /// The marks, in ascending order of term. Summaries share them, because any node can request a summary repeatedly.
+    pub marks: Arc<[Mark]>,
 }
 
 impl Lineage {
@@ -90,6 +95,9 @@ impl Lineage {
             log.term(mark.first_index) == Some(mark.term)
                 || commit_mark.is_some_and(|commit_mark| mark.term <= commit_mark.term)
         };
+        if self.marks.iter().all(|mark| is_in_log(&mark)) {
+            return self.clone();
+        }
         Self {
             founding: self.founding,
             marks: self.marks.iter().filter(is_in_log).copied().collect(),

@@ -26,7 +26,7 @@ pub mod formats;
 pub(super) mod history;
 pub mod incarnation;
 pub mod joining;
-pub(crate) mod lineage;
+pub mod lineage;
 pub(super) mod placement;
 pub(super) mod prefetch;
 pub(super) mod quarantine;

@@ -7,7 +7,7 @@
 //! up, because a transfer blocks writes until its target has the whole log.
 //!
 //! A node that leads too many groups also offers some to other voters (`shard/leader_balance.rs`). The offer is a
-//! [`Rpc::LeadershipOffer`]. The voter accepts it with a [`Rpc::LeadershipRequest`], the same message that a preferred leader sends.
+//! [`Message::LeadershipOffer`]. The voter accepts it with a [`Message::LeadershipRequest`], the same message that a preferred leader sends.
 //!
 //! A leader may transfer the leadership for reasons other than placement, such as an operator's request or a full disk. It then does
 //! not request the leadership back, because that reason may still apply.
@@ -17,9 +17,9 @@ use rand::seq::IndexedRandom;
 use crate::raft::leader::LAST_INDEX_SAMPLE_TICKS;
 #[expect(unused_imports, reason = "for the documentation")]
 use crate::raft::membership::Membership;
+use crate::raft::message::Message;
 use crate::raft::progress::Progress;
 use crate::raft::reconfiguration::PROMOTION_LAG;
-use crate::raft::rpc::Rpc;
 use crate::raft::{Group, Role};
 use crate::types::{NodeId, Term};
 
@@ -72,7 +72,7 @@ impl Group {
         leader.offered_to = voters.choose(&mut self.rng).map(|(id, _)| **id);
         if let Some(to) = leader.offered_to {
             self.wake(/* leader_to_wake */ None); // An idle group resumes its heartbeats.
-            self.send(to, Rpc::LeadershipOffer);
+            self.send(to, Message::LeadershipOffer);
         }
     }
 
@@ -83,15 +83,26 @@ impl Group {
         }
     }
 
-    /// Requests a leadership transfer to this replica, if it has applied enough entries to serve clients at once.
+    /// Requests a leadership transfer to this replica, if it is ready to take over.
     pub(crate) fn request_leadership(&mut self) {
+        if let Some(leader) = self.leader.filter(|_| self.is_ready_to_take_over()) {
+            self.send(leader, Message::LeadershipRequest);
+        }
+    }
+
+    /// Tells the leader that this node is willing to lead again, so that balancing may offer leaderships to it.
+    pub(crate) fn announce_willingness_to_lead(&mut self) {
+        if let Some(leader) = self.leader.filter(|_| self.is_ready_to_take_over()) {
+            self.send(leader, Message::WillingToLead);
+        }
+    }
+
+    /// Whether this replica may campaign, and has applied enough entries to serve clients at once.
+    fn is_ready_to_take_over(&self) -> bool {
         // The follower checks its applied index itself, because the leader knows only the follower's match index.
         // "Caught up" has the same margin here as for the promotion of a learner: `PROMOTION_LAG` entries.
         let has_applied_enough = self.log.commit().0 <= self.log.applied().0 + PROMOTION_LAG;
-        let is_ready = self.may_campaign() && has_applied_enough;
-        if let Some(leader) = self.leader.filter(|_| is_ready) {
-            self.send(leader, Rpc::LeadershipRequest);
-        }
+        self.may_campaign() && has_applied_enough
     }
 
     /// Begins a transfer to the sender. The sender must have caught up, and must be the preferred leader or have received an offer.

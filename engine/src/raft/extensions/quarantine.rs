@@ -32,8 +32,7 @@ use super::removal::{PeerLog, RemovalNotices};
 use crate::raft::Group;
 use crate::raft::conf_change::{Change, ConfChange, Transition};
 use crate::raft::membership::{Member, Membership};
-use crate::raft::message::Scope;
-use crate::raft::rpc::{Rpc, Sender};
+use crate::raft::message::{Message, Scope, Sender};
 use crate::types::{Index, NodeId, Term};
 
 /// The number of rounds between two proposals of the removal, once a removal notice has arrived. Until then, each round has a proposal.
@@ -102,14 +101,14 @@ impl Group {
     }
 
     /// Handles a message to a quarantined replica, which only tracks the leader and collects removal notices.
-    pub(in crate::raft) fn on_message_in_quarantine(&mut self, sender: Sender, rpc: Rpc) {
+    pub(in crate::raft) fn on_message_in_quarantine(&mut self, sender: Sender, message: Message) {
         let Some(quarantine) = self.lifecycle.quarantine_mut() else {
             return;
         };
         let (from, term) = (sender.node, sender.term);
-        match rpc {
+        match message {
             // Only a leader sends messages of this scope. The replica remembers the sender, unless it knows a leader of a later term.
-            _ if rpc.scope() == Scope::Leader
+            _ if message.scope() == Scope::Leader
                 && quarantine
                     .latest_leader
                     .is_none_or(|(latest_term, _)| latest_term <= term) =>
@@ -118,9 +117,9 @@ impl Group {
                 self.election.leaderless_ticks = 0;
             }
             // Each of these messages includes the sender's membership, which may show that this replica was removed.
-            Rpc::RemovalNotice(report)
-            | Rpc::CommitNotice(report)
-            | Rpc::HistoryResponse(report) => {
+            Message::RemovalNotice(report)
+            | Message::CommitNotice(report)
+            | Message::HistoryResponse(report) => {
                 // The last argument assumes the worst: without a reliable log, this replica cannot check that the sender has all
                 // committed entries.
                 self.on_membership_report(
@@ -188,7 +187,7 @@ impl Group {
             self.request_barrier(peers.clone());
         }
         for peer in peers {
-            self.send(peer, Rpc::MembershipRequest);
+            self.send(peer, Message::MembershipRequest);
         }
     }
 }

@@ -8,7 +8,7 @@
 //! 3. A replica wakes at a request or a message, or when it loses the connection to its leader or follower. One replica wakes
 //!    another with a `WakeUp` message. Without any such event, the quiescence times out after some hours.
 //!
-//! The public API says "rest" for quiescence, as in `Message::Rest`. `Limits::rest_ticks` is the timeout of step 3, and 0 disables
+//! `Limits::rest_ticks` is the timeout of step 3, and 0 disables
 //! quiescence.
 //!
 //! Only timers are suspended: a quiesced replica handles a vote request or any other message as usual. No safety rule therefore

@@ -10,7 +10,7 @@
 //! | The state is lost, and a local snapshot or the whole log remains. | The replica rebuilds the state from what remains. |
 //! | The state is lost, and cannot be rebuilt locally. | The replica reports `StateMissing`, and the leader sends a snapshot. |
 //! | An unapplied entry is unreadable. | The replica reports `StateMissing`, and the leader sends a snapshot. |
-//! | A newer release wrote the next entry. | The replica *halts*: it applies nothing until its node is upgraded. |
+//! | A newer program wrote the next entry. | The replica *halts*: it applies nothing until its node is upgraded. |
 //!
 //! In all four cases, the replica still knows its term, its vote and the terms of its entries. It therefore votes and acknowledges
 //! entries as before, and a group of two recovers without an operator. [`super::quarantine`] covers the loss of that knowledge.

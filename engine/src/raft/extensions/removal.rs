@@ -2,8 +2,8 @@
 //!
 //! A removed replica may never get the entry that removes it, because the leader stops replicating to it. It asks its peers instead:
 //!
-//! 1. The replica sends [`Rpc::MembershipRequest`] when it has no leader, or is not in its own configuration (`maybe_request_membership`).
-//! 2. A peer that has applied a configuration without the replica responds with [`Rpc::RemovalNotice`] (`on_membership_request`).
+//! 1. The replica sends [`Message::MembershipRequest`] when it has no leader, or is not in its own configuration (`maybe_request_membership`).
+//! 2. A peer that has applied a configuration without the replica responds with [`Message::RemovalNotice`] (`on_membership_request`).
 //! 3. The replica collects the notices that are not outdated (`on_membership_report`).
 //! 4. When a quorum has sent notices, the replica tells its node to delete it (`maybe_finish_removal`).
 //!
@@ -34,10 +34,10 @@ mod notices;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::raft::Group;
 use crate::raft::membership::Membership;
+use crate::raft::message::{Message, Report};
 use crate::raft::quorum::{VoteResult, joint_vote};
-use crate::raft::rpc::{Report, Rpc};
-use crate::raft::{Group, Role};
 use crate::types::{NodeId, Term};
 
 /// Election timeouts without a leader after which a member asks whether it was removed.
@@ -117,7 +117,7 @@ impl Group {
             return;
         }
         for to in self.known_peers() {
-            self.send(to, Rpc::MembershipRequest);
+            self.send(to, Message::MembershipRequest);
         }
     }
 
@@ -141,26 +141,20 @@ impl Group {
     /// Responds to a `MembershipRequest`. A sender outside the configuration gets a removal notice. A member gets a response only if
     /// this replica is a voter without a leader. That response is a `CommitNotice`, from which the member learns the commit index.
     pub(in crate::raft) fn on_membership_request(&mut self, from: NodeId) {
-        if let Role::Leader(leader) = &mut self.role {
-            // This method also handles `WakeUp`, which has the same encoding, and which a node sends when it stops serving. The leader
-            // of an idle group pauses its heartbeats once its peers have responded to one (`quiescence.rs`). It must not rely on an
-            // earlier response of a peer that may have stopped.
-            leader.reads.forget_heartbeat_response(from);
-        }
         if !self.configuration.contains(from) {
-            self.send_report(from, Rpc::RemovalNotice);
+            self.send_report(from, Message::RemovalNotice);
         } else if self.is_leaderless_voter() {
-            self.send_report(from, Rpc::CommitNotice);
+            self.send_report(from, Message::CommitNotice);
         }
     }
 
-    /// Sends this replica's report once the reported state is durable. `to_rpc` wraps the report in a message. A joining or
+    /// Sends this replica's report once the reported state is durable. `to_message` wraps the report in a message. A joining or
     /// quarantined replica sends nothing.
-    pub(in crate::raft) fn send_report(&mut self, to: NodeId, to_rpc: fn(Report) -> Rpc) {
+    pub(in crate::raft) fn send_report(&mut self, to: NodeId, to_message: fn(Report) -> Message) {
         if self.must_join() {
             return;
         }
-        self.send_when_durable(to, to_rpc(self.report(self.history_summary())));
+        self.send_when_durable(to, to_message(self.report(self.history_summary())));
     }
 
     /// Passes the addresses in a peer's membership to the transport.

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::incarnation::Identity;
-use super::lineage::{HistorySummary, Lineage, Mark};
+use super::lineage::{Lineage, Mark};
 use crate::block::{Block, EntryKind};
 use crate::description::Description;
 use crate::raft::effects::Input;
@@ -36,6 +36,7 @@ pub fn id(node: u32) -> NodeId {
 pub struct Disk {
     pub stored: StoredGroup,
     pub membership: Membership,
+    pub lineage: Lineage,
     /// The first index that the latest truncation of the log has removed.
     pub truncated_from: Option<Index>,
 }
@@ -59,6 +60,7 @@ impl Disk {
         let disk = Self {
             stored,
             membership,
+            lineage: Lineage::default(),
             truncated_from: None,
         };
         disk.in_term(1)
@@ -76,15 +78,11 @@ impl Disk {
             previous_term: Term::ZERO,
             random: 7, // an arbitrary number, the same on all such disks
         };
-        // A replica stores its lineage inside its membership, as part of a history summary.
-        disk.membership = disk.membership.with_history_summary(HistorySummary {
-            lineage: Lineage::default().with_new_mark(founding, Index::ZERO),
-            ..HistorySummary::default()
-        });
+        disk.lineage = Lineage::default().with_new_mark(founding, Index::ZERO);
         disk
     }
 
-    /// Appends the entries from `first` to `last` in `term`. That term gets no mark, as with a leader of an earlier release.
+    /// Appends the entries from `first` to `last` in `term`. That term gets no mark.
     pub fn with_entries(mut self, first: u64, last: u64, term: u64) -> Self {
         let run = (Index(first), Index(last), Term(term));
         self.stored.terms.push(run);
@@ -173,7 +171,10 @@ impl Cluster {
             incarnation: node.into(),
             ..Identity::new(id(node))
         };
-        let description = Description::member(disk.membership.clone(), id(node));
+        let description = Description {
+            lineage: disk.lineage.clone(),
+            ..Description::member(disk.membership.clone(), id(node))
+        };
         let (stored, limits) = (&disk.stored, self.limits);
         let (applied, seed) = (stored.hard_state.commit, node.into());
         let first_candidate = false; // No node campaigns early, so a test can choose the leader with `elect`.
@@ -192,7 +193,8 @@ impl Cluster {
     /// Stops a node, tells the other nodes that it is down, and returns its disk.
     pub fn stop(&mut self, node: u32) -> Disk {
         let (replica, mut disk) = self.nodes.remove(&id(node)).expect("it runs");
-        disk.membership = replica.stored_membership();
+        let description = replica.description();
+        (disk.membership, disk.lineage) = (description.membership, description.lineage);
         for (peer, _) in self.nodes.values_mut() {
             peer.step(Input::PeerDown(id(node)));
         }
@@ -259,10 +261,8 @@ impl Cluster {
             for mut envelope in sent.into_iter().filter(should_deliver) {
                 // Each node's incarnation is its id.
                 envelope.incarnation = envelope.from.get().into();
-                // A history request is encoded as a vote request in term 0.
-                let is_vote_request = matches!(envelope.message, Message::RequestVote(_));
                 self.history_requests +=
-                    usize::from(is_vote_request && envelope.term == Term::ZERO);
+                    usize::from(matches!(envelope.message, Message::HistoryRequest { .. }));
                 if let Some((replica, _)) = self.nodes.get_mut(&envelope.to) {
                     replica.step(Input::Message(envelope));
                 }

@@ -45,7 +45,6 @@ impl Group {
     /// - `own` identifies this node and its data directory.
     /// - `stored` has the hard state and the log.
     /// - `description` has the stored membership, and the replica's `standing`: whether it is a member, joining or quarantined.
-    ///   The value for "quarantined" is [`Standing::Lost`].
     /// - `applied` is the last index that the state machine has applied.
     /// - `is_preferred_leader` makes the replica campaign at once if the group has never had a leader.
     /// - `seed` determines all random choices, such as election timeouts.
@@ -63,15 +62,16 @@ impl Group {
         let Description {
             standing,
             is_witness,
-            mut membership,
+            membership,
+            lineage,
+            barrier: stored_barrier,
+            ..
         } = description;
-        let stored_barrier = membership.stored_barrier();
-        // The history is a summary of the log, by which replicas detect diverged copies of a group. It is stored inside the membership.
-        let history = History::restore(&mut membership, seed, own.incarnation);
+        let history = History::restore(lineage, &membership, seed, own.incarnation);
         let mut rng = SmallRng::seed_from_u64(seed);
         // A term above `MAX_TERM` shows that the disk is damaged. The hard state is then discarded, and the replica is quarantined.
         let hard_state = Some(stored.hard_state).filter(|state| state.term <= MAX_TERM);
-        let is_quarantined = standing == Standing::QUARANTINED || hard_state.is_none();
+        let is_quarantined = standing == Standing::Quarantined || hard_state.is_none();
         let hard_state = hard_state.unwrap_or_default();
         let mut lifecycle = Lifecycle::default();
         // A quarantined or joining replica is no member yet, and needs a barrier. The random number identifies its request for one.
@@ -90,10 +90,10 @@ impl Group {
             // 2. After the restart it regards the entry as uncommitted, and needs the peer's acknowledgement.
             // 3. The peer needs a snapshot that lists it as a member. No such snapshot can be taken before the entry is committed.
             log.commit_to(membership.index.min(log.last()));
-        } else if standing != Standing::QUARANTINED || log.last() == Index::ZERO {
+        } else if standing != Standing::Quarantined || log.last() == Index::ZERO {
             // A joining or quarantined replica has no usable data in its state machine, so it applies nothing until a snapshot arrives.
             //
-            // The exception is a replica that was stored as quarantined (`Lost`) and has entries. Its disk was restored from an older
+            // The exception is a replica that was stored as quarantined and has entries. Its disk was restored from an older
             // copy, so the state machine's data is old, but still matches the log.
             log.mark_state_lost();
         }
@@ -159,6 +159,19 @@ impl Group {
             group.shorten_first_election_timeout();
         }
         group
+    }
+
+    /// Returns the description to store, from which [`Self::restore`] creates this replica again.
+    pub(crate) fn description(&self) -> Description {
+        Description {
+            standing: self.standing(),
+            is_witness: self.is_witness,
+            membership: self.membership().clone(),
+            lineage: self.history.lineage.clone(),
+            barrier: self.barrier_to_store(),
+            rejoin_target: self.rejoin_target().cloned(),
+            is_exporting: self.membership_after_export().is_some(),
+        }
     }
 
     /// Shortens the election timeout of a preferred leader that has restarted, if the settings allow it.

@@ -1,10 +1,8 @@
 //! The queues for outgoing messages. A message leaves at once, or when the writes that it depends on are durable (thesis §3.8).
 
-use crate::compat::messages;
 use crate::raft::Group;
 use crate::raft::effects::Effects;
-use crate::raft::message::{AppendResponse, Envelope};
-use crate::raft::rpc::Rpc;
+use crate::raft::message::{AppendResponse, Envelope, Message};
 use crate::types::{Index, NodeId, Term};
 
 impl Group {
@@ -12,8 +10,7 @@ impl Group {
         self.effects.get_or_insert_default()
     }
 
-    pub(in crate::raft) fn envelope(&self, to: NodeId, term: Term, rpc: Rpc) -> Envelope {
-        let (message, term) = messages::encode(rpc, term, self.effects.as_deref());
+    pub(in crate::raft) fn envelope(&self, to: NodeId, term: Term, message: Message) -> Envelope {
         Envelope {
             group: self.id,
             from: self.node,
@@ -25,25 +22,25 @@ impl Group {
     }
 
     /// Sends a message without waiting for the disk. The message must not depend on a pending write.
-    pub(in crate::raft) fn send(&mut self, to: NodeId, rpc: Rpc) {
-        self.send_in_term(to, self.hard_state.term, rpc);
+    pub(in crate::raft) fn send(&mut self, to: NodeId, message: Message) {
+        self.send_in_term(to, self.hard_state.term, message);
     }
 
     /// Sends a message with a term other than the current one, as a pre-vote requires.
-    pub(in crate::raft) fn send_in_term(&mut self, to: NodeId, term: Term, rpc: Rpc) {
-        let envelope = self.envelope(to, term, rpc);
+    pub(in crate::raft) fn send_in_term(&mut self, to: NodeId, term: Term, message: Message) {
+        let envelope = self.envelope(to, term, message);
         self.effects().send.push(envelope);
     }
 
     /// Sends a message once all of this replica's changes so far are durable, including those not yet in a write (thesis §3.8).
-    pub(in crate::raft) fn send_when_durable(&mut self, to: NodeId, rpc: Rpc) {
-        let envelope = self.envelope(to, self.hard_state.term, rpc);
+    pub(in crate::raft) fn send_when_durable(&mut self, to: NodeId, message: Message) {
+        let envelope = self.envelope(to, self.hard_state.term, message);
         self.effects().send_when_durable.push(envelope);
     }
 
     /// Acknowledges that the log matches the leader's up to `last`.
     pub(in crate::raft) fn acknowledge_up_to(&mut self, leader: NodeId, last: Index) {
         let response = AppendResponse::Accepted { last };
-        self.send_when_durable(leader, Rpc::AppendEntriesResponse(response));
+        self.send_when_durable(leader, Message::AppendEntriesResponse(response));
     }
 }

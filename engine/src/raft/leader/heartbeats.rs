@@ -7,9 +7,9 @@
 //! heartbeats ([`quiescence`](crate::raft::extensions::quiescence)).
 
 use super::Leader;
+use crate::raft::message::Message;
 use crate::raft::progress::Progress;
 use crate::raft::read_index::ReadMode;
-use crate::raft::rpc::Rpc;
 use crate::raft::{Group, Limits, Role};
 use crate::types::{Index, NodeId};
 
@@ -31,7 +31,7 @@ impl Group {
         for (&to, peer) in &mut peers {
             let commit = commit.min(peer.matched);
             peer.on_commit_sent(commit);
-            self.send(to, Rpc::Heartbeat { commit, read_round });
+            self.send(to, Message::Heartbeat { commit, read_round });
         }
         if let Role::Leader(leader) = &mut self.role {
             leader.peers = peers;

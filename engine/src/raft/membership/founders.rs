@@ -4,19 +4,13 @@
 //! A caller may repeat its `Bootstrap` after the members have changed. A membership therefore keeps two digests of the original
 //! call: one of its ids and roles, and one that also covers its addresses. Snapshots pass them to new members.
 //! `docs/node-api.md#repeated-bootstrap` lists the calls that a member accepts.
-//!
-//! In an encoded membership, the digests are a [note](crate::compat::notes): an optional extension that earlier releases ignore.
-//!
-//! In memory, the digests are in `Membership::formats.founders`. They are unrelated to the rest of `formats`, and are kept there only
-//! because a new private field in `Membership` itself would break its released API.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut, BytesMut};
 
 use super::{Member, MemberRole, Membership, put_member};
-use crate::compat::notes::Note;
 use crate::traits::PeerAddress;
 use crate::types::NodeId;
 
@@ -26,23 +20,22 @@ use crate::types::NodeId;
 /// One common member would prove nothing, because every call lists the node that receives it.
 const MIN_COMMON_MEMBERS: usize = 2;
 
-/// The record of the founders. Its `digests` are `None` if the founders are unknown, because an earlier release has
-/// created the group or rewritten its membership.
+/// The record of the founders. They are unknown to a replica that is still joining, and in a group whose stored data has no such record.
 ///
 /// One replica may have the digests while another lacks them, and their memberships must still be equal. All values of this type
 /// therefore compare as equal.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::raft) struct Founders {
-    pub digests: Option<Digests>,
+pub struct Founders {
+    pub(crate) digests: Option<Digests>,
 }
 
 /// Two checksums of a list of members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::raft) struct Digests {
+pub(crate) struct Digests {
     /// The checksum of the ids and roles.
-    roles: u32,
+    pub roles: u32,
     /// The checksum of the ids, roles and addresses.
-    with_addresses: u32,
+    pub with_addresses: u32,
 }
 
 impl PartialEq for Founders {
@@ -57,40 +50,20 @@ impl Hash for Founders {
     fn hash<H: Hasher>(&self, _: &mut H) {}
 }
 
-impl Founders {
-    /// Adds the digests to an encoded membership.
-    pub(super) fn write(self, encoded: Bytes) -> Bytes {
-        let Some(Digests {
-            roles,
-            with_addresses,
-        }) = self.digests
-        else {
-            return encoded;
-        };
-        Note::Founders.add_text(encoded, format!("{roles:x} {with_addresses:x}"))
-    }
-
-    /// Reads what [`Self::write`] added.
-    pub(super) fn read(encoded: &[u8]) -> Self {
-        let digests = Note::Founders.find_text(encoded).and_then(|text| {
-            let (roles, with_addresses) = text.split_once(' ')?;
-            Some(Digests {
-                roles: u32::from_str_radix(roles, 16).ok()?,
-                with_addresses: u32::from_str_radix(with_addresses, 16).ok()?,
-            })
-        });
-        Self { digests }
-    }
-}
-
 impl Digests {
+    /// Digests are stored, so the bytes that they cover must not change.
     fn of(members: &BTreeMap<NodeId, Member>) -> Self {
         let (mut roles, mut with_addresses) = (BytesMut::new(), BytesMut::new());
         for (&id, member) in members {
             // `put_member` always encodes an address. `roles` must not depend on the real one, so it gets an empty host and port 0.
             let without_address = member_without_port(member.role, String::new());
-            put_member(&mut roles, id, &without_address);
-            put_member(&mut with_addresses, id, member);
+            for (out, member) in [
+                (&mut roles, &without_address),
+                (&mut with_addresses, member),
+            ] {
+                out.put_u32_le(id.get());
+                put_member(out, member);
+            }
         }
         Self {
             roles: crc32fast::hash(&roles),
@@ -107,25 +80,25 @@ fn member_without_port(role: MemberRole, host: String) -> Member {
 impl Membership {
     /// Records the present members as the founders.
     pub(crate) fn record_founders(&mut self) {
-        self.formats.founders.digests = Some(Digests::of(&self.members));
+        self.founders.digests = Some(Digests::of(&self.members));
     }
 
     /// Copies the founders from another membership of this group, if that membership knows them.
     pub(in crate::raft) fn keep_founders_of(&mut self, other: &Self) {
-        let own = self.formats.founders.digests;
-        self.formats.founders.digests = other.formats.founders.digests.or(own);
+        let own = self.founders.digests;
+        self.founders.digests = other.founders.digests.or(own);
     }
 
     /// Whether this membership knows its founders, and they differ from the present members of `other` in an id, role or address.
     pub(in crate::raft) fn founders_differ_from(&self, other: &Self) -> bool {
-        let founders = self.formats.founders.digests;
+        let founders = self.founders.digests;
         founders.is_some_and(|founders| founders != Digests::of(&other.members))
     }
 
     /// Whether both memberships know their founders, and have the same ones.
     pub(in crate::raft) fn shares_founders_with(&self, other: &Self) -> bool {
-        let own = self.formats.founders.digests;
-        own.is_some() && own == other.formats.founders.digests
+        let own = self.founders.digests;
+        own.is_some() && own == other.founders.digests
     }
 
     /// Whether a `Bootstrap` with the membership `call` is a repetition, which needs no change. It is one if it lists any of these:
@@ -143,7 +116,7 @@ impl Membership {
         // `common` yields each node that is both in the call and in the present membership, as a pair of its two `Member` values.
         let listed = call.members.iter();
         let mut common = listed.filter_map(|(id, in_call)| Some((in_call, self.members.get(id)?)));
-        match self.formats.founders.digests {
+        match self.founders.digests {
             Some(founders) if founders == call_digests => true,
             Some(founders) => {
                 founders.roles == call_digests.roles

@@ -209,11 +209,14 @@ fn every_byte_out_of_range_is_refused() {
     };
     let bytes = group.encode();
     // version, index (8), count (2), id (4), role, port (2), host length (2), "n1", joint,
-    // incarnations (2), id (4), incarnation (8)
-    assert_eq!(bytes.len(), 1 + 8 + 2 + 4 + 1 + 2 + 2 + 2 + 1 + 2 + 4 + 8);
+    // incarnations (2), id (4), incarnation (8), formats (10), founders
+    assert_eq!(
+        bytes.len(),
+        1 + 8 + 2 + 4 + 1 + 2 + 2 + 2 + 1 + 2 + 4 + 8 + 10 + 1
+    );
     for (case, at, with) in [
         ("an older version", 0, vec![2]),
-        ("a newer version", 0, vec![4]),
+        ("a newer version", 0, vec![6]),
         ("a member more than there are", 9, vec![2]),
         ("no member, but bytes of one", 9, vec![0]),
         ("node 0", 11, vec![0, 0, 0, 0]),
@@ -226,6 +229,8 @@ fn every_byte_out_of_range_is_refused() {
         ("an incarnation of node 0", 25, vec![0, 0, 0, 0]),
         ("incarnation 0", 29, vec![0; 8]),
         ("an incarnation more than there are", 23, vec![2]),
+        ("a format more than there are", 45, vec![1]),
+        ("a flag that is neither 0 nor 1", 47, vec![2]),
     ] {
         let mut damaged = bytes.to_vec();
         damaged[at..at + with.len()].copy_from_slice(&with);

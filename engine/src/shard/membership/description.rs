@@ -16,26 +16,13 @@ impl<P, R> Replica<P, R> {
         was_witness && !self.is_witness
     }
 
-    /// Returns the replica's current description.
-    pub(in crate::shard) fn description(&self) -> Description {
-        Description {
-            standing: self.raft.standing(), // whether the replica is a member, is joining, or may have lost data
-            is_witness: self.is_witness,
-            membership: self.raft.stored_membership(),
-        }
-    }
-
-    /// Encodes the description for the log. The encoding also records two activities that a restart must resume:
-    /// - Rejoining the group after a loss of data.
-    /// - Exporting the replica's data to a file before the replica is deleted.
+    /// Encodes the replica's current description for the log.
     pub(in crate::shard) fn encoded_description(&self) -> Bytes {
-        let encoded = (self.description()).encode_with_rejoin(self.raft.rejoin_target());
-        let awaits_export = self.raft.membership_after_export().is_some();
-        if awaits_export {
-            Description::with_export_note(&encoded)
-        } else {
-            encoded
-        }
+        let description = Description {
+            is_witness: self.is_witness, // this copy can lag behind the core's until `update_witness_flag`
+            ..self.raft.description()
+        };
+        description.encode()
     }
 
     /// Adds the replica's description to this turn's log writes.

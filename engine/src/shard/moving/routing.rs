@@ -9,7 +9,6 @@
 
 use super::PendingMove;
 use crate::raft::message::{Envelope, Message};
-use crate::raft::rpc::Rpc;
 use crate::shard::{Shard, ShardInput};
 use crate::traits::Unsent;
 use crate::types::{GroupId, Term};
@@ -52,18 +51,18 @@ impl<P, R> Shard<P, R> {
             envelopes.extract_if(.., |envelope| self.must_queue_or_forward(envelope.group));
         for envelope in diverted.collect::<Vec<_>>() {
             let group = envelope.group;
-            if matches!(envelope.message, Message::Rest { .. }) {
-                // `Rest` asks the follower of an idle group to suspend its election timer. The shard declines it with `WakeUp`,
+            if matches!(envelope.message, Message::Quiesce { .. }) {
+                // `Quiesce` asks the follower of an idle group to suspend its election timer. The shard declines it with `WakeUp`,
                 // because passing it on would allow this:
-                // 1. The leader dies after it has sent `Rest`.
-                // 2. The notification that the leader is down reaches the destination before the forwarded `Rest`.
+                // 1. The leader dies after it has sent `Quiesce`.
+                // 2. The notification that the leader is down reaches the destination before the forwarded `Quiesce`.
                 // 3. The follower suspends its timer, and never notices that its leader is dead.
                 //
                 // `WakeUp` is valid in any term, so the response can carry term zero.
                 self.turn
                     .out
                     .send
-                    .push(envelope.reply(Rpc::WakeUp, Term::ZERO));
+                    .push(envelope.reply(Message::WakeUp, Term::ZERO));
             } else {
                 self.queue_or_forward(group, ShardInput::Messages(vec![envelope]));
             }

@@ -9,20 +9,18 @@
 use std::sync::Arc;
 
 use crate::description::Description;
-use crate::raft::membership::Membership;
-use crate::raft::message::Envelope;
-use crate::raft::rpc::{Report, Rpc};
+use crate::raft::message::{Envelope, Message, Report};
 use crate::shard::Shard;
 use crate::shard::joining::Rejoin;
 use crate::traits::StoredGroup;
 
 impl<P, R> Shard<P, R> {
     /// At startup, loads the log's record of a group that this node has left. Resumes the rejoin, if the restart has interrupted one.
-    pub fn restore_left(&mut self, stored: &StoredGroup, membership: Membership) {
+    pub fn restore_left(&mut self, stored: &StoredGroup, description: Description) {
+        let membership = description.membership;
         let record = (stored.hard_state, membership.clone().into());
         self.left_groups.insert(stored.group, record);
-        // During a rejoin, the record (`meta`) also has the role and address with which the replica asks to join.
-        if let Some(target) = Description::rejoin_target(&stored.meta) {
+        if let Some(target) = description.rejoin_target {
             self.rejoin(stored.group, Rejoin::resumed(target), membership);
         }
     }
@@ -35,7 +33,7 @@ impl<P, R> Shard<P, R> {
         let Some((hard_state, membership)) = self.left_groups.get(&envelope.group) else {
             return;
         };
-        let is_membership_request = envelope.message.is_membership_request();
+        let is_membership_request = envelope.message == Message::MembershipRequest;
         // A committed removal leaves a record that omits this node. A record that lists this node and others may instead come from a
         // cancelled join. Its membership is then the list that the join's caller supplied, which the group never committed. The peer's
         // absence from that list does not prove a removal.
@@ -49,7 +47,7 @@ impl<P, R> Shard<P, R> {
             && !may_be_from_cancelled_join
             && !membership.configuration().contains(envelope.from)
         {
-            let notice = Rpc::RemovalNotice(Report {
+            let notice = Message::RemovalNotice(Report {
                 membership: Arc::clone(membership),
                 applied: membership.index,
                 history: None, // a history summarizes the sender's log, which is deleted

@@ -89,14 +89,16 @@ impl<P, R> Shard<P, R> {
         // The record takes the place of the replica's description. `Standing::Left` tells the next startup that it is only a record.
         let needs_record = removing.needs_record();
         let description = Description {
-            standing: Standing::Left,
-            is_witness: false,
-            membership: removing.membership.clone(),
+            rejoin_target: removing
+                .rejoin
+                .as_ref()
+                .and_then(Rejoin::member_to_store)
+                .cloned(),
+            ..Description::new(Standing::Left, removing.membership.clone())
         };
-        let target = removing.rejoin.as_ref().and_then(Rejoin::member_to_store);
         self.removal_writes.push(GroupWrite {
             remove: true,
-            meta: needs_record.then(|| description.encode_with_rejoin(target)),
+            meta: needs_record.then(|| description.encode()),
             hard_state: needs_record.then_some(hard_state),
             ..GroupWrite::new(group)
         });

@@ -6,11 +6,11 @@ use multiraft_engine::types::{Index, Term};
 use super::{Configuration, End, Judge, Node, Nodes, Rule, Verdict, View};
 
 impl Judge {
-    /// A read index arrives, with the term of its message.
-    pub(super) fn on_read_index(&mut self, node: Node, request: u64, entry: End) {
+    /// A barrier arrives, with the term of its message.
+    pub(super) fn on_barrier(&mut self, node: Node, nonce: u64, entry: End) {
         let record = &mut self.records[node];
         record.has_barrier |= entry.1 >= record.started_at;
-        if record.question == Some(request) && record.memory.standing == Standing::Joining {
+        if record.question == Some(nonce) && record.memory.standing == Standing::Joining {
             let (term, index) = record.barrier.unwrap_or(entry);
             record.barrier = Some((term.min(entry.0), index.min(entry.1)));
         }
@@ -34,7 +34,7 @@ impl Judge {
     pub(super) fn check_joiner(&self, node: Node, act: &str, term: Term) -> Verdict {
         let record = &self.records[node];
         let is_covered = record.barrier.is_some_and(|barrier| barrier.0 <= term);
-        if record.memory.standing == Standing::Joining && term > Term::ZERO && !is_covered {
+        if record.memory.standing == Standing::Joining && !is_covered {
             return Rule::Amnesia.broken(format!(
                 "n{node} {act} in term {term}, although the group has named no barrier of that term or an earlier one"
             ));

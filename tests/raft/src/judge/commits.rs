@@ -377,7 +377,7 @@ impl Judge {
         if !(is_removed || is_uncounted) {
             return Rule::Removal.broken(format!("n{node} is deleted by {told} of entry {index}"));
         }
-        if record.disk.standing == Standing::Lost && !record.has_barrier {
+        if record.disk.standing == Standing::Quarantined && !record.has_barrier {
             return Rule::Removal.broken(format!(
                 "n{node} is deleted before a leader has told it how far the group was at its start"
             ));

@@ -77,7 +77,7 @@ impl Judge {
             (Standing::Joining, Some(barrier)) => {
                 (demand.end, demand.configuration) = (barrier, barrier.1.max(demand.configuration));
             }
-            (Standing::Joining | Standing::Left | Standing::Lost, _) => {
+            (Standing::Joining | Standing::Left | Standing::Quarantined, _) => {
                 demand.configuration = Index(u64::MAX);
             }
             (Standing::Member, _) if self.is_disowned(node, view.membership) => {

@@ -184,7 +184,7 @@ impl Judge {
     }
 
     pub(super) fn check_not_lost(&self, node: Node, act: &str) -> Verdict {
-        if self.records[node].disk.standing == Standing::Lost {
+        if self.records[node].disk.standing == Standing::Quarantined {
             return Rule::Amnesia.broken(format!("n{node} {act} while it is quarantined"));
         }
         Ok(())

@@ -4,7 +4,7 @@ use multiraft_engine::block::EntryKind;
 use multiraft_engine::description::Standing;
 use multiraft_engine::raft::conf_change::ConfChange;
 use multiraft_engine::raft::message::{Envelope, Message};
-use multiraft_engine::types::{Index, Term};
+use multiraft_engine::types::Index;
 
 use super::{Configuration, End, Judge, Node, Nodes, Situation, View, epoch};
 use crate::model::Flag;
@@ -136,7 +136,7 @@ impl Judge {
         let record = self.records[node];
         let (own, is_current) = (record.memory, envelope.term >= record.memory.term);
         match &envelope.message {
-            Message::RequestVote(_) if is_current && envelope.term > Term::ZERO => {
+            Message::RequestVote(_) if is_current => {
                 let has_vote = self
                     .configuration_at(own.membership)
                     .voting()
@@ -163,9 +163,11 @@ impl Judge {
                 self.tally
                     .count_if(own.end != record.disk.end, Situation::SnapshotDuringWrite);
             }
-            Message::Removed { membership, .. } => {
+            Message::RemovalNotice(report)
+            | Message::CommitNotice(report)
+            | Message::HistoryResponse(report) => {
                 let is_out = |index| !self.configuration_at(index).all().contains(node);
-                let is_undone = is_out(membership.index) && !is_out(self.commit());
+                let is_undone = is_out(report.membership.index) && !is_out(self.commit());
                 self.tally.count_if(is_undone, Situation::StaleRemoval);
             }
             _ => {}

@@ -2,7 +2,6 @@
 
 use multiraft_engine::block::Block;
 use multiraft_engine::raft::message::{AppendResponse, Message};
-use multiraft_engine::types::Term;
 
 use super::{Judge, Record, Situation, Verdict};
 use crate::model::{Flag, Letter};
@@ -13,16 +12,17 @@ impl Judge {
         let Letter { from, to, .. } = *letter;
         let term = letter.envelope.term;
         match &letter.envelope.message {
-            Message::RequestVote(request) if term > Term::ZERO => {
+            Message::RequestVote(request) => {
                 self.campaigns.push((from, term, request.configuration));
                 Ok(())
             }
             Message::ProposeConfChange { request, change } => {
                 self.check_barrier(from, *request, change.expected)
             }
-            Message::ReadIndex { request } => {
-                self.on_read_forwarded(from, *request, letter.origin.step);
-                self.check_joiner(from, "confirms a read", term)
+            Message::ReadIndex { .. } => self.check_joiner(from, "confirms a read", term),
+            Message::BarrierRequest { nonce } => {
+                self.on_barrier_requested(from, *nonce, letter.origin.step);
+                Ok(())
             }
             Message::RequestVoteResponse {
                 granted: true,
@@ -46,28 +46,33 @@ impl Judge {
                 Ok(())
             }
             Message::HeartbeatResponse { read_round } => self.check_echo(from, term, *read_round),
-            Message::Removed { membership, .. } => {
-                self.count_telling(to, membership.index);
-                self.check_told(from, membership)
+            Message::RemovalNotice(report)
+            | Message::CommitNotice(report)
+            | Message::HistoryResponse(report) => {
+                self.count_telling(to, report.membership.index);
+                self.check_told(from, &report.membership)
             }
             Message::TimeoutNow => {
                 self.leaderships.sent_by(from, term)?.has_handed_over = true;
                 self.tally.count(Situation::Transfer);
                 self.check_former_lease(from, "hands over", now)
             }
-            Message::Rest { .. } => {
+            Message::Quiesce { .. } => {
                 self.tally.count(Situation::Quiesced);
                 Ok(())
             }
-            Message::ReadIndexResponse {
-                request,
-                index: Some(index),
-            } if self.is_barrier(*request) && self.may_name_alone(from, *index) => {
+            Message::BarrierResponse {
+                index: Some(index), ..
+            } if self.may_name_alone(from, *index) => {
                 self.on_named_alone(to, *index);
                 Ok(())
             }
             Message::ReadIndexResponse {
                 request,
+                index: Some(index),
+            }
+            | Message::BarrierResponse {
+                nonce: request,
                 index: Some(index),
             } => self.check_read_index(from, *request, *index, letter.origin.is_batched, now),
             _ => Ok(()),
@@ -83,24 +88,32 @@ impl Judge {
         } = &mut self.records[letter.to];
         match &letter.envelope.message {
             Message::RequestVote(_) => self.on_vote_requested(letter.to, from, term),
-            Message::ReadIndexResponse {
-                request,
+            Message::BarrierResponse {
+                nonce,
                 index: Some(index),
-            } => self.on_read_index(letter.to, *request, (term, *index)),
+            } => self.on_barrier(letter.to, *nonce, (term, *index)),
             Message::InstallSnapshot { snapshot } => *offered = snapshot.index.max(*offered),
             Message::AppendEntries {
                 prev_index, blocks, ..
             } => *offered = blocks.last().map_or(*prev_index, Block::last).max(*offered),
-            Message::Removed { applied, .. } => {
+            Message::RemovalNotice(report)
+            | Message::CommitNotice(report)
+            | Message::HistoryResponse(report) => {
                 // A replica takes a commit index from the account of any peer but its leader.
                 if !letter.origin.is_leader || term < memory.term {
                     *offered = commit.max(*offered);
                 }
-                self.on_account(letter.to, from, term, *applied);
+                self.on_account(letter.to, from, term, report.applied);
             }
             _ => {}
         }
-        let is_counted = self.counts(from) || letter.origin.step < self.records[from].forgot_in;
+        // A replica that may have forgotten a later term sends these, so they confirm no leader.
+        let is_from_any_term = matches!(
+            letter.envelope.message,
+            Message::BarrierRequest { .. } | Message::HistoryRequest { .. }
+        ) || matches!(&letter.envelope.message, Message::Join(request) if request.lacks_barrier);
+        let is_counted = !is_from_any_term
+            && (self.counts(from) || letter.origin.step < self.records[from].forgot_in);
         let leadership = self.leaderships.get_mut(term);
         if let Some(leadership) = leadership.filter(|it| it.node == letter.to && is_counted) {
             leadership.heard[from] = leadership.heard[from].max(Some(letter.origin.step));

@@ -86,8 +86,8 @@ impl Judge {
         self.numbers.push((number, self.last_request()));
     }
 
-    /// A replica asks a leader for a read index. A joining or quarantined one does so for itself.
-    pub(super) fn on_read_forwarded(&mut self, node: Node, number: u64, step: u64) {
+    /// A joining or quarantined replica asks for its barrier. A repeated request has the same number.
+    pub(super) fn on_barrier_requested(&mut self, node: Node, number: u64, step: u64) {
         if self.request(number).is_none() {
             self.barriers.push((number, self.read_from(step)));
             self.records[node].question = Some(number);

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use multiraft_engine::raft::message::{Envelope, Message};
+use multiraft_engine::raft::message::{Envelope, Message, Report};
 use multiraft_engine::shard::ShardInput;
 
 use super::process::Process;
@@ -66,10 +66,11 @@ impl World {
             to: id_of(node),
             term: survivor.term(),
             incarnation: 0,
-            message: Message::Removed {
+            message: Message::RemovalNotice(Report {
                 membership: Arc::new(survivor.membership().clone()),
                 applied: survivor.log().applied(),
-            },
+                history: None,
+            }),
         });
         dismissals.collect()
     }

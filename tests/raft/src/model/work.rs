@@ -90,7 +90,8 @@ impl World {
         let replica = &self.replicas[node];
         let (log, state) = (&replica.disk.log, replica.storage.contents().durable);
         let needs_file = log.compacted.0 > state.applied && self.judge.has_installed(node);
-        let lacks_term = replica.standing() == Standing::Lost && log.hard_state.term == Term::ZERO;
+        let lacks_term =
+            replica.standing() == Standing::Quarantined && log.hard_state.term == Term::ZERO;
         let tally = &mut self.judge.tally;
         tally.count_if(has_task, Situation::DeletedDuringTask);
         tally.count_if(

@@ -250,7 +250,7 @@ impl Node {
     pub fn lose_log(&mut self) {
         let membership = self.disk.description.membership.clone();
         let place = membership.members[&self.id].clone();
-        self.disk = disk_of(StoredLog::default(), Standing::Lost, membership);
+        self.disk = disk_of(StoredLog::default(), Standing::Quarantined, membership);
         self.applied = Applied::default();
         self.crash();
         self.is_down = false;
@@ -369,11 +369,7 @@ impl Node {
 }
 
 fn disk_of(log: StoredLog, standing: Standing, membership: Membership) -> Disk {
-    let description = Description {
-        standing,
-        is_witness: false, // only a shard reads it
-        membership,
-    };
+    let description = Description::new(standing, membership);
     Disk::new(log, description)
 }
 

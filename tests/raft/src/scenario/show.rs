@@ -144,18 +144,11 @@ pub fn message(envelope: &Envelope) -> String {
         message,
         ..
     } = envelope;
-    match message {
-        Message::RequestVote(_) if term.0 == 0 => return format!("{from}→{to} AskForAccount"),
-        Message::Removed { membership, .. } if membership.members.contains_key(to) => {
-            return format!("{from}→{to} Account term={term}{}", body(message));
-        }
-        _ => {}
-    }
     format!("{from}→{to} {} term={term}{}", name(message), body(message))
 }
 
 /// The results of [`name`].
-pub const MESSAGE_NAMES: [&str; 22] = [
+pub const MESSAGE_NAMES: [&str; 31] = [
     "PreVote",
     "PreVoteResponse",
     "RequestVote",
@@ -164,18 +157,27 @@ pub const MESSAGE_NAMES: [&str; 22] = [
     "AppendEntriesResponse",
     "Heartbeat",
     "HeartbeatResponse",
-    "Rest",
+    "Quiesce",
     "InstallSnapshot",
     "TimeoutNow",
     "TransferLeadership",
-    "WantLeadership",
     "ProposeConfChange",
     "Propose",
     "ProposeResponse",
     "ReadIndex",
     "ReadIndexResponse",
-    "AmIMember",
-    "Removed",
+    "StaleTerm",
+    "LeadershipRequest",
+    "LeadershipOffer",
+    "WillingToLead",
+    "WakeUp",
+    "BarrierRequest",
+    "BarrierResponse",
+    "MembershipRequest",
+    "RemovalNotice",
+    "CommitNotice",
+    "HistoryRequest",
+    "HistoryResponse",
     "Join",
     "JoinRefused",
 ];
@@ -191,18 +193,27 @@ pub fn name(message: &Message) -> &'static str {
         Message::AppendEntriesResponse(_) => "AppendEntriesResponse",
         Message::Heartbeat { .. } => "Heartbeat",
         Message::HeartbeatResponse { .. } => "HeartbeatResponse",
-        Message::Rest { .. } => "Rest",
+        Message::Quiesce { .. } => "Quiesce",
         Message::InstallSnapshot { .. } => "InstallSnapshot",
         Message::TimeoutNow => "TimeoutNow",
         Message::TransferLeadership { .. } => "TransferLeadership",
-        Message::WantLeadership => "WantLeadership",
         Message::ProposeConfChange { .. } => "ProposeConfChange",
         Message::Propose { .. } => "Propose",
         Message::ProposeResponse { .. } => "ProposeResponse",
         Message::ReadIndex { .. } => "ReadIndex",
         Message::ReadIndexResponse { .. } => "ReadIndexResponse",
-        Message::AmIMember => "AmIMember",
-        Message::Removed { .. } => "Removed",
+        Message::StaleTerm => "StaleTerm",
+        Message::LeadershipRequest => "LeadershipRequest",
+        Message::LeadershipOffer => "LeadershipOffer",
+        Message::WillingToLead => "WillingToLead",
+        Message::WakeUp => "WakeUp",
+        Message::BarrierRequest { .. } => "BarrierRequest",
+        Message::BarrierResponse { .. } => "BarrierResponse",
+        Message::MembershipRequest => "MembershipRequest",
+        Message::RemovalNotice(_) => "RemovalNotice",
+        Message::CommitNotice(_) => "CommitNotice",
+        Message::HistoryRequest { .. } => "HistoryRequest",
+        Message::HistoryResponse(_) => "HistoryResponse",
         Message::Join(_) => "Join",
         Message::JoinRefused(_) => "JoinRefused",
     }
@@ -241,7 +252,7 @@ fn body(message: &Message) -> String {
             format!(" state missing from={from}")
         }
         Message::Heartbeat { commit, .. } => format!(" commit={commit}"),
-        Message::Rest { commit, ticks } => format!(" commit={commit} ticks={ticks}"),
+        Message::Quiesce { commit, ticks } => format!(" commit={commit} ticks={ticks}"),
         Message::InstallSnapshot { snapshot } => {
             format!(" snapshot={}@{}", snapshot.index, snapshot.term)
         }
@@ -252,21 +263,29 @@ fn body(message: &Message) -> String {
             Ok(index) => format!(" index={index}"),
             Err(reason) => format!(" refused: {reason}"),
         },
-        Message::ReadIndexResponse { index, .. } => {
+        Message::ReadIndexResponse { index, .. } | Message::BarrierResponse { index, .. } => {
             index.map_or(" refused".to_owned(), |index| format!(" index={index}"))
         }
-        Message::Removed {
-            membership,
-            applied,
-        } => format!(" configuration={} applied={applied}", membership.index),
+        Message::RemovalNotice(report)
+        | Message::CommitNotice(report)
+        | Message::HistoryResponse(report) => format!(
+            " configuration={} applied={}",
+            report.membership.index, report.applied
+        ),
         Message::Join(request) => {
             format!(" n{} as {}", request.node, role_text(request.member.role))
         }
         Message::JoinRefused(reason) => format!(": {reason}"),
         Message::HeartbeatResponse { .. }
         | Message::TimeoutNow
-        | Message::WantLeadership
-        | Message::AmIMember
+        | Message::StaleTerm
+        | Message::LeadershipRequest
+        | Message::LeadershipOffer
+        | Message::WillingToLead
+        | Message::WakeUp
+        | Message::MembershipRequest
+        | Message::BarrierRequest { .. }
+        | Message::HistoryRequest { .. }
         | Message::ReadIndex { .. } => String::new(),
     }
 }

@@ -154,7 +154,7 @@ fn summary(replica: &Replica) -> String {
     };
     let role = match (raft.standing(), raft.role()) {
         (Standing::Joining, _) => "joining",
-        (Standing::Lost, _) => "quarantined",
+        (Standing::Quarantined, _) => "quarantined",
         (_, RoleName::Follower) => "follower",
         (_, RoleName::PreCandidate) => "pre-candidate",
         (_, RoleName::Candidate) => "candidate",

@@ -12,7 +12,7 @@ use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::effects::{Refusal, Snapshot};
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::raft::message::{
-    AppendResponse, Envelope, JoinRefusal, JoinRequest, Message, VoteRequest,
+    AppendResponse, Envelope, JoinRefusal, JoinRequest, Message, Report, VoteRequest,
 };
 use multiraft_engine::shard::{ApplyTask, Fetch, Loaded, Shard, ShardInput, TurnEffects};
 use multiraft_engine::snapshot::SnapshotDone;
@@ -102,7 +102,7 @@ impl Bench {
             promises.applied = group.compacted.0;
             let description = Description::decode(&group.meta).unwrap();
             if description.standing == Standing::Left {
-                shard.restore_left(group, description.membership);
+                shard.restore_left(group, description);
                 continue;
             }
             let loaded = Loaded {
@@ -463,6 +463,17 @@ fn index_or_none(input: &mut Unstructured<'_>) -> Result<Option<Index>> {
     })
 }
 
+fn report(input: &mut Unstructured<'_>) -> Result<Report> {
+    Ok(Report {
+        membership: Arc::new(Membership {
+            index: Index(number(input)?),
+            ..membership(input.arbitrary()?)
+        }),
+        applied: Index(number(input)?),
+        history: None,
+    })
+}
+
 fn envelope(input: &mut Unstructured<'_>) -> Result<Envelope> {
     let is_ours = input.ratio(31, 32)?;
     Ok(Envelope {
@@ -480,7 +491,7 @@ fn envelope(input: &mut Unstructured<'_>) -> Result<Envelope> {
 }
 
 fn message(input: &mut Unstructured<'_>) -> Result<Message> {
-    Ok(match input.int_in_range(0..=26)? {
+    Ok(match input.int_in_range(0..=35)? {
         0 => Message::PreVote(vote(input)?),
         1 => Message::PreVoteResponse {
             granted: input.arbitrary()?,
@@ -544,14 +555,24 @@ fn message(input: &mut Unstructured<'_>) -> Result<Message> {
         18 => Message::ReadIndex {
             request: number(input)?,
         },
-        21 => Message::AmIMember,
-        26 => Message::WantLeadership,
-        22 => Message::Removed {
-            membership: Arc::new(Membership {
-                index: Index(number(input)?),
-                ..membership(input.arbitrary()?)
-            }),
-            applied: Index(number(input)?),
+        21 => Message::MembershipRequest,
+        22 => Message::RemovalNotice(report(input)?),
+        26 => Message::LeadershipRequest,
+        27 => Message::LeadershipOffer,
+        28 => Message::WillingToLead,
+        29 => Message::StaleTerm,
+        30 => Message::WakeUp,
+        31 => Message::CommitNotice(report(input)?),
+        32 => Message::HistoryResponse(report(input)?),
+        33 => Message::HistoryRequest {
+            nonce: number(input)?,
+        },
+        34 => Message::BarrierRequest {
+            nonce: number(input)?,
+        },
+        35 => Message::BarrierResponse {
+            nonce: number(input)?,
+            index: index_or_none(input)?,
         },
         23 => Message::Join(Box::new(JoinRequest {
             node: node(input)?,
@@ -564,6 +585,7 @@ fn message(input: &mut Unstructured<'_>) -> Result<Message> {
                     port: input.arbitrary()?,
                 },
             },
+            lacks_barrier: input.arbitrary()?,
         })),
         24 => Message::JoinRefused(JoinRefusal::OtherRole),
         25 => Message::AppendEntriesResponse(AppendResponse::NoRoom {

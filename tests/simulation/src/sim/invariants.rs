@@ -422,7 +422,7 @@ impl Invariants {
                     log.acknowledged = log.acknowledged.max((*term, *last));
                 }
             }
-            Message::AppendEntries { .. } | Message::Heartbeat { .. } | Message::Rest { .. } => {
+            Message::AppendEntries { .. } | Message::Heartbeat { .. } | Message::Quiesce { .. } => {
                 self.on_leader(*group, *from, *term);
             }
             _ => {}

@@ -85,8 +85,8 @@ impl Network {
                 .or_default();
             frame.push(Sent {
                 may_repeat: !is_forwarded(&envelope.message),
-                is_rest: matches!(envelope.message, Message::Rest { .. }),
-                is_call: envelope.message.is_wake_up_call(),
+                is_rest: matches!(envelope.message, Message::Quiesce { .. }),
+                is_call: envelope.message == Message::WakeUp,
                 bytes: to_bytes(envelope, &mut self.arena),
             });
         }

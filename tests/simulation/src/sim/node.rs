@@ -9,6 +9,7 @@ use multiraft_engine::config::Config;
 use multiraft_engine::description::{Description, Standing};
 use multiraft_engine::enrolment::Roster;
 use multiraft_engine::error::NodeFailure;
+use multiraft_engine::raft::message::Message;
 use multiraft_engine::raft::progress::Window;
 use multiraft_engine::raft::read_index::ReadMode;
 use multiraft_engine::raft::{CommitNotice, Limits};
@@ -343,7 +344,7 @@ impl Node {
             if description.standing == Standing::Left {
                 let forgotten = finish_deletion(group.group, &*self.machine, &*store);
                 forgotten.unwrap_or_else(failed);
-                shard.restore_left(group, description.membership);
+                shard.restore_left(group, description);
                 self.relied_on.remove(&group.group);
                 continue;
             }
@@ -434,7 +435,7 @@ impl Node {
             return;
         };
         if process.waiting_messages + envelopes.len() > INBOX_MESSAGES {
-            envelopes.retain(|it| it.message.is_wake_up_call()); // as in the host
+            envelopes.retain(|it| it.message == Message::WakeUp); // as in the host
         }
         process.waiting_messages += envelopes.len();
         let mut by_shard = vec![Vec::new(); process.shards.len()];

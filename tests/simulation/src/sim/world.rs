@@ -24,7 +24,7 @@ use multiraft_engine::error::{NodeFailure, ProposeError};
 use multiraft_engine::events::GroupEvent;
 use multiraft_engine::raft::effects::Refusal;
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
-use multiraft_engine::raft::message::Envelope;
+use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::shard::{ApplyTask, ShardInput, TurnEffects};
 use multiraft_engine::state_machine::StateMachine;
 use multiraft_engine::traits::{Log, PeerAddress, Unsent};
@@ -401,7 +401,7 @@ impl World {
                 process.is_fenced = true;
                 self.nodes[at].push_all(|| ShardInput::Fence(NodeFailure::Log(error.clone())));
                 let calls = effects.send.into_iter();
-                let calls = calls.filter(|it| it.message.is_wake_up_call());
+                let calls = calls.filter(|it| it.message == Message::WakeUp);
                 return self.send(at, shard, calls.collect());
             }
             self.mix(bytes as u64);

@@ -26,9 +26,9 @@
 //!   candidate has them.
 
 use crate::raft::membership::Configuration;
+use crate::raft::message::Message;
 use crate::raft::quorum::{VoteResult, majority_vote};
-use crate::raft::read_index::Reader;
-use crate::raft::rpc::Rpc;
+use crate::raft::read_index::{ReadPurpose, Reader};
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId};
 
@@ -46,9 +46,10 @@ impl Group {
         let reader = Reader {
             from,
             request: nonce,
+            purpose: ReadPurpose::Barrier,
         };
         if !matches!(self.role, Role::Leader(_)) {
-            self.send(from, Rpc::BarrierResponse { nonce, index: None });
+            self.send(from, Message::BarrierResponse { nonce, index: None });
         } else if !self.is_read_queued(reader) {
             self.read_at_leader(reader);
         }
@@ -84,7 +85,7 @@ impl Group {
         };
         // The barrier's index is that of the last applied configuration change. Its term travels as the term of the message.
         let index = Some(self.membership.index);
-        self.send_in_term(to, term, Rpc::BarrierResponse { nonce, index });
+        self.send_in_term(to, term, Message::BarrierResponse { nonce, index });
         true
     }
 }

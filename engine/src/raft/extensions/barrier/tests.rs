@@ -7,8 +7,7 @@ use crate::types::{GroupId, Term};
 
 #[test]
 fn a_quorum_depends_on_a_new_witness_only_if_it_has_its_barrier() {
-    // A witness without a barrier sends its request in term 0.
-    for (term, is_added) in [(Term::ZERO, false), (Term(2), true)] {
+    for lacks_barrier in [true, false] {
         let mut cluster = Cluster::new(true);
         for node in 1..=2 {
             cluster.start(node, Disk::committed(5));
@@ -26,23 +25,20 @@ fn a_quorum_depends_on_a_new_witness_only_if_it_has_its_barrier() {
                     port: 1,
                 },
             },
+            lacks_barrier,
         };
         for _ in 0..10 {
             cluster.replica(1).step(Input::Message(Envelope {
                 group: GroupId(1),
                 from: id(4),
                 to: id(1),
-                term,
+                term: Term(2),
                 incarnation: 4,
                 message: Message::Join(Box::new(request.clone())),
             }));
             cluster.pass(3);
         }
         let next = cluster.replica(1).pending_configuration();
-        assert_eq!(
-            next.is_some(),
-            is_added,
-            "{next:?} after a request in term {term}"
-        );
+        assert_eq!(next.is_some(), !lacks_barrier, "{next:?}");
     }
 }

@@ -8,36 +8,16 @@
 //! 3. The peer **checks** the leader by comparing that summary with its own (`verdict.rs`).
 //! 4. If they match, the peer follows the leader and adopts its lineage (`adopt_leader_lineage`).
 //!
-//! Each replica stores its lineage on disk, together with its membership (`stored_membership`).
+//! Each replica stores its lineage on disk, in its description.
 
 use super::export::Export;
 use super::{VerifiedLeader, mix};
 use crate::raft::Group;
-use crate::raft::extensions::lineage::{HistorySummary, Lineage, Mark};
-use crate::raft::membership::Membership;
-use crate::raft::rpc::Rpc;
+use crate::raft::extensions::lineage::{Lineage, Mark};
+use crate::raft::message::Message;
 use crate::types::{Index, NodeId};
 
 impl Group {
-    /// Returns the membership to write to disk. The lineage is attached to it in the form of a summary.
-    ///
-    /// A stored summary uses its field `commit` for another purpose. A joining witness (a voter without data) votes only for a
-    /// candidate whose log has reached a certain index, the [barrier](crate::raft::extensions::barrier). Such a witness stores its
-    /// barrier in `commit`. All other replicas store zero.
-    pub(crate) fn stored_membership(&self) -> Membership {
-        let membership = self.membership().clone();
-        let (barrier_term, barrier_index) = self.barrier_to_store().unwrap_or_default(); // Zeros mean that there is no barrier.
-        let summary = HistorySummary {
-            lineage: self.history.lineage.clone(),
-            commit: (barrier_index, barrier_term),
-            ..HistorySummary::default()
-        };
-        if summary == HistorySummary::default() {
-            return membership;
-        }
-        membership.with_history_summary(summary)
-    }
-
     /// Returns whether the stored membership and lineage must be written again, and clears that flag.
     pub(crate) fn take_metadata_changed(&mut self) -> bool {
         std::mem::take(&mut self.history.needs_write)
@@ -76,9 +56,9 @@ impl Group {
     /// Sets a leader's lineage, and sends its summary to all peers.
     fn announce_lineage(&mut self, lineage: Lineage) {
         self.history.set_lineage(lineage);
-        let rpc = Rpc::HistoryResponse(self.report(self.history_summary()));
+        let message = Message::HistoryResponse(self.report(self.history_summary()));
         for peer in self.progress().map(|(id, _)| id).collect::<Vec<_>>() {
-            self.send(peer, rpc.clone());
+            self.send(peer, message.clone());
         }
     }
 
@@ -108,16 +88,17 @@ impl Group {
         }
         self.history.lineage_to_adopt = None;
         // Besides its marks, a lineage has a *founding*: the random number of the leader that wrote entry 1. Two logs have different
-        // foundings if the group was bootstrapped twice. Below, `lineage` is the leader's, or `None` if the leader has sent none.
+        // foundings if the group was bootstrapped twice. Below, `lineage` is the leader's.
         let own = &self.history.lineage;
         let new_lineage = if self.log.commit() > Index::ZERO {
             // The replica has committed entries. It takes the leader's marks, but keeps its own founding if it knows one.
-            let mut lineage = lineage.unwrap_or_else(|| own.clone());
-            lineage.founding = own.founding.or(lineage.founding);
-            lineage
+            let founding = own.founding.or(lineage.founding);
+            Lineage {
+                founding,
+                ..lineage
+            }
         } else {
             // Nothing is committed, so the replica keeps nothing of its own lineage.
-            let lineage = lineage.unwrap_or_default();
             if own.has_same_founding(&lineage) == Some(false) && self.log.last() > Index::ZERO {
                 // The logs conflict at entry 1. An append would miss that if both entries have the same term, so the log is
                 // truncated now.

@@ -10,10 +10,9 @@
 //!
 //! A node's **incarnation** is the random id of its data directory.
 
-use super::is_from_leader;
+use super::{Deferred, is_from_leader};
 use crate::raft::Group;
-use crate::raft::message::blocks_bytes;
-use crate::raft::rpc::{Incoming, Rpc, Sender};
+use crate::raft::message::{Message, Sender, blocks_bytes};
 use crate::types::NodeId;
 
 /// The maximum number of messages that wait for summaries. Beyond it, the oldest is dropped, and its sender repeats it.
@@ -23,12 +22,12 @@ const MAX_DEFERRED_BYTES: usize = 1 << 10;
 
 impl Group {
     /// Requests the sender's summary, and defers the message until the summary arrives. Snapshots and large appends are dropped.
-    pub(super) fn defer_until_checked(&mut self, sender: Sender, rpc: Rpc) {
+    pub(super) fn defer_until_checked(&mut self, sender: Sender, message: Message) {
         self.request_history(sender.node);
-        let may_defer = match &rpc {
+        let may_defer = match &message {
             // The node acts on a snapshot's file as soon as it arrives, so the message cannot be handled later.
-            Rpc::InstallSnapshot { .. } => false,
-            Rpc::AppendEntries { blocks, .. } => blocks_bytes(blocks) <= MAX_DEFERRED_BYTES,
+            Message::InstallSnapshot { .. } => false,
+            Message::AppendEntries { blocks, .. } => blocks_bytes(blocks) <= MAX_DEFERRED_BYTES,
             _ => true,
         };
         if may_defer {
@@ -36,7 +35,7 @@ impl Group {
             if deferred.len() == MAX_DEFERRED_MESSAGES {
                 deferred.remove(0);
             }
-            deferred.push(Incoming { sender, rpc });
+            deferred.push(Deferred { sender, message });
         }
     }
 
@@ -48,7 +47,7 @@ impl Group {
         }
         self.history.touch_pending().requested_peers.push(peer);
         let nonce = self.history.nonce;
-        self.send(peer, Rpc::HistoryRequest { nonce });
+        self.send(peer, Message::HistoryRequest { nonce });
     }
 
     /// Takes the deferred messages of a peer that has sent its summary.
@@ -59,9 +58,9 @@ impl Group {
     /// 1. A candidate's pre-vote causes this tick's only `HistoryRequest`, and the summary arrives.
     /// 2. The candidate's vote request arrives in the same tick, and waits for a second summary that is never requested.
     /// 3. Each later campaign ends the same way, and the group has no leader.
-    pub(super) fn take_deferred(&mut self, sender: Sender) -> Vec<Incoming> {
-        let is_from_sender = |message: &mut Incoming| {
-            (message.sender.node, message.sender.incarnation) == (sender.node, sender.incarnation)
+    pub(super) fn take_deferred(&mut self, sender: Sender) -> Vec<Deferred> {
+        let is_from_sender = |waiting: &mut Deferred| {
+            (waiting.sender.node, waiting.sender.incarnation) == (sender.node, sender.incarnation)
         };
         match &mut self.history.pending {
             Some(pending) => {
@@ -73,11 +72,11 @@ impl Group {
     }
 
     /// Handles deferred messages. A message that would make the replica follow an unverified leader is dropped.
-    pub(super) fn handle_deferred(&mut self, deferred: Vec<Incoming>) {
-        for Incoming { sender, rpc } in deferred {
-            let would_follow = is_from_leader(&rpc) && sender.term >= self.term();
+    pub(super) fn handle_deferred(&mut self, deferred: Vec<Deferred>) {
+        for Deferred { sender, message } in deferred {
+            let would_follow = is_from_leader(&message) && sender.term >= self.term();
             if !would_follow || self.is_verified_leader(sender) {
-                self.on_history_checked_message(sender, rpc);
+                self.on_history_checked_message(sender, message);
             }
         }
     }
@@ -93,7 +92,7 @@ impl Group {
         if let Some(pending) = &mut self.history.pending {
             pending
                 .deferred
-                .retain(|message| message.sender.node != node);
+                .retain(|waiting| waiting.sender.node != node);
             pending
                 .verified_leader
                 .take_if(|verified| verified.sender.node == node);

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use crate::raft::extensions::lineage::HistorySummary;
 use crate::raft::membership::{MemberRole, Membership};
-use crate::raft::rpc::{Report, Rpc, Sender};
+use crate::raft::message::{Message, Report, Sender};
 use crate::raft::{Group, Role};
 use crate::types::Index;
 
@@ -35,9 +35,9 @@ impl Group {
             .membership
             .lists_incarnation(sender.node, sender.incarnation)
         {
-            self.send(sender.node, Rpc::HistoryResponse(report));
+            self.send(sender.node, Message::HistoryResponse(report));
         } else {
-            self.send_when_durable(sender.node, Rpc::RemovalNotice(report));
+            self.send_when_durable(sender.node, Message::RemovalNotice(report));
         }
     }
 

@@ -1,4 +1,4 @@
-use crate::raft::message::{Envelope, Message};
+use crate::raft::message::{Envelope, Message, Report};
 use bytes::Bytes;
 
 use super::*;
@@ -19,7 +19,7 @@ fn id(node: u32) -> NodeId {
 }
 
 /// Returns an imported group of nodes 1 and 2. It has the incarnation of node `recorded`, and one mark for each of `leaders` terms.
-fn imported(recorded: u32, random: u32, leaders: u64) -> Membership {
+fn imported(recorded: u32, random: u32, leaders: u64) -> Description {
     let voter = Member {
         role: MemberRole::Voter,
         address: PeerAddress {
@@ -39,10 +39,10 @@ fn imported(recorded: u32, random: u32, leaders: u64) -> Membership {
     };
     let mut membership = Membership::new([(id(1), voter.clone()), (id(2), voter)].into());
     membership.incarnations = [(id(recorded), recorded.into())].into();
-    membership.with_history_summary(HistorySummary {
+    Description {
         lineage: (2..2 + leaders).fold(Lineage::default(), add),
-        ..HistorySummary::default()
-    })
+        ..Description::member(membership, id(recorded))
+    }
 }
 
 #[test]
@@ -65,19 +65,25 @@ fn a_quarantined_replica_knows_its_group_by_the_marks_of_its_lost_log() {
             incarnation: 1,
             ..Identity::new(id(1))
         };
-        let meta = Description::member(imported(1, 7, own_leaders), id(1)).encode();
+        let meta = imported(1, 7, own_leaders).encode();
         let (lost, limits) = (Description::lost(Some(&meta)), Limits::default());
         let mut replica = Group::restore(own, &stored, lost, Index::ZERO, limits, false, 1);
+        let peer = imported(2, random, leaders);
+        let summary = HistorySummary {
+            lineage: peer.lineage,
+            ..HistorySummary::default()
+        };
         replica.step(Input::Message(Envelope {
             group: stored.group,
             from: id(2),
             to: id(1),
             term: Term(2),
             incarnation: 2,
-            message: Message::Removed {
-                membership: imported(2, random, leaders).into(),
+            message: Message::HistoryResponse(Report {
+                membership: peer.membership.into(),
                 applied: Index(10),
-            },
+                history: Some(Box::new(summary)),
+            }),
         }));
         assert_eq!(replica.rivals(), rivals, "mark {random}, {leaders} leaders");
     }
@@ -87,11 +93,10 @@ fn a_quarantined_replica_knows_its_group_by_the_marks_of_its_lost_log() {
 #[test]
 fn a_follower_drops_the_entries_of_another_founding_in_the_same_term() {
     let with_founding = |mut disk: Disk, founding| {
-        let (founding, marks) = (Some(founding), Box::default());
-        disk.membership = disk.membership.with_history_summary(HistorySummary {
-            lineage: Lineage { founding, marks },
-            ..HistorySummary::default()
-        });
+        disk.lineage = Lineage {
+            founding: Some(founding),
+            marks: [].into(),
+        };
         disk
     };
     let mut cluster = Cluster::new(true);

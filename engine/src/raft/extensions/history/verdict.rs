@@ -27,13 +27,13 @@
 use std::sync::Arc;
 
 use super::export::Export;
-use super::{VerifiedLeader, is_from_candidate, is_from_leader};
+use super::{Deferred, VerifiedLeader, is_from_candidate, is_from_leader};
 use crate::raft::Group;
 use crate::raft::extensions::lineage::{Evidence, HistorySummary, Relation};
 use crate::raft::extensions::recovery::recovery_count;
 use crate::raft::extensions::removal::PeerLog;
 use crate::raft::membership::Membership;
-use crate::raft::rpc::{Incoming, Report, Rpc, Sender};
+use crate::raft::message::{Message, Report, Sender};
 use crate::types::{Index, Term};
 
 impl Group {
@@ -113,8 +113,10 @@ impl Group {
         // `is_active_member` is whether the peer's group still treats this replica as a member. Being listed in the peer's membership is
         // not enough: after a quorum recovery, a group lists the excluded members for a while, but sends them nothing. The peer must
         // therefore also have sent a leader's message, such as an append, or already be a rival.
-        let is_from_rival_or_leader =
-            self.is_rival(sender) || deferred.iter().any(|message| is_from_leader(&message.rpc));
+        let is_from_rival_or_leader = self.is_rival(sender)
+            || deferred
+                .iter()
+                .any(|waiting| is_from_leader(&waiting.message));
         let is_active_member =
             is_from_rival_or_leader && reported.lists_incarnation(self.node, self.incarnation);
         match relation {
@@ -151,7 +153,7 @@ impl Group {
         applied: Index,
         own: &HistorySummary,
         theirs: HistorySummary,
-        deferred: Vec<Incoming>,
+        deferred: Vec<Deferred>,
     ) {
         self.remove_rival(sender.node);
         // `on_rollback` quarantines a replica whose disk was rolled back to an earlier copy.
@@ -191,29 +193,29 @@ impl Group {
         sender: Sender,
         own: &HistorySummary,
         theirs: HistorySummary,
-        mut deferred: Vec<Incoming>,
+        mut deferred: Vec<Deferred>,
     ) {
         // A candidate that could win this replica's vote is checked like a leader, with its uncommitted entries. Its vote request is
         // dropped if its log contradicts a committed entry of this replica. In a single history, it could not win anyway (Raft §5.4.1).
         let would_contradict = || theirs.as_leader_if_electable_by(own).contradicts(own);
         let is_dropped =
-            |message: &mut Incoming| is_from_candidate(&message.rpc) && would_contradict();
+            |waiting: &mut Deferred| is_from_candidate(&waiting.message) && would_contradict();
         let mut refused: Vec<_> = deferred.extract_if(.., is_dropped).collect();
         // The request of a quorum recovery is also dropped if the summary ends too early to rule out a loss of committed entries.
-        refused.extend(deferred.extract_if(.., |message| {
+        refused.extend(deferred.extract_if(.., |waiting| {
             self.recovery_may_lose_committed_entries(
-                message.sender,
-                &message.rpc,
+                waiting.sender,
+                &waiting.message,
                 theirs.last_term(),
             )
         }));
         for dropped in refused {
-            self.refuse_recovery(dropped.sender, &dropped.rpc); // Only the pre-vote of a quorum recovery gets a response.
+            self.refuse_recovery(dropped.sender, &dropped.message); // Only the pre-vote of a quorum recovery gets a response.
         }
         if theirs.leads {
             self.history.touch_pending().verified_leader = Some(VerifiedLeader {
                 sender,
-                lineage: Some(theirs.lineage),
+                lineage: theirs.lineage,
             });
         }
         self.handle_deferred(deferred);
@@ -226,17 +228,17 @@ impl Group {
     /// Otherwise the deferred messages are dropped, with one exception: a vote request is handled if the peer's log is behind this
     /// replica's. The replica refuses that vote, but adopts the request's term. If it ignored the request, each of its own campaigns
     /// could stay a term behind the peer.
-    fn on_uncommitted_founding(&mut self, sender: Sender, mut deferred: Vec<Incoming>) {
+    fn on_uncommitted_founding(&mut self, sender: Sender, mut deferred: Vec<Deferred>) {
         self.remove_rival(sender.node);
         if self
             .membership
             .has_other_incarnation(sender.node, sender.incarnation)
         {
-            return self.send_report(sender.node, Rpc::RemovalNotice);
+            return self.send_report(sender.node, Message::RemovalNotice);
         }
         let own_last = (self.log.last_term(), self.log.last());
-        deferred.retain(|message| match message.rpc {
-            Rpc::RequestVote(request) => (request.last_term, request.last_index) < own_last,
+        deferred.retain(|waiting| match waiting.message {
+            Message::RequestVote(request) => (request.last_term, request.last_index) < own_last,
             _ => false,
         });
         self.handle_deferred(deferred);
@@ -277,27 +279,5 @@ impl Group {
         let lacks_entry = self.log.last() < leader.acknowledged
             || (is_acknowledged_in_term && self.log.last_term() != term);
         has_current_nonce && lacks_entry && !self.must_join()
-    }
-
-    /// Handles a peer of an earlier release, which has no summary. The peer is trusted, unless it is a rival or the group has
-    /// recorded another incarnation of its node.
-    pub(super) fn on_history_unsupported(&mut self, sender: Sender) {
-        let deferred = self.take_deferred(sender);
-        let has_other_incarnation = !self.must_join()
-            && self
-                .membership
-                .has_other_incarnation(sender.node, sender.incarnation);
-        if has_other_incarnation || self.is_rival(sender) {
-            // The deferred messages are dropped. The two replicas exchange their memberships instead, which such a peer understands.
-            self.send_report(sender.node, Rpc::RemovalNotice);
-            self.send(sender.node, Rpc::MembershipRequest);
-            return;
-        }
-        // The response does not say whether the peer leads, so the peer is recorded as a verified leader in case it does.
-        self.history.touch_pending().verified_leader = Some(VerifiedLeader {
-            sender,
-            lineage: None,
-        });
-        self.handle_deferred(deferred);
     }
 }

@@ -15,8 +15,6 @@
 //! 5. The leader removes the old incarnation, and adds the new one. The old incarnation may still be running, so the leader
 //!    first waits for two things: an election timeout without a message from it, and a repeated join request
 //!    ([`joining`](crate::raft::extensions::joining)).
-//!
-//! A replica that runs an earlier release ignores the notice of step 2, because the reported membership still lists its node id.
 
 use crate::raft::membership::{Member, MemberRole, Membership};
 use crate::raft::{Group, Joins, Role};

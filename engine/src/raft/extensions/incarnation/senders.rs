@@ -18,7 +18,7 @@
 //! entries that it has never matched with that leader. `Group::heartbeat_commit_limit` prevents that until the new incarnation is
 //! recorded.
 
-use crate::raft::rpc::{Rpc, Sender};
+use crate::raft::message::{Message, Sender};
 use crate::raft::{Group, Role};
 use crate::types::Term;
 
@@ -36,74 +36,77 @@ impl Group {
     pub(in crate::raft) fn accepts_sender_incarnation(
         &mut self,
         sender: Sender,
-        rpc: &Rpc,
+        message: &Message,
     ) -> bool {
         let (from, incarnation) = (sender.node, sender.incarnation);
         let is_sender_uncounted = self.membership.has_other_incarnation(from, incarnation);
         // The first two arms decide at once, and return from the function.
-        let is_exempt = match rpc {
+        let is_exempt = match message {
             // A node's own join request must name the same incarnation as the connection on which it arrives.
-            Rpc::Join { request, .. } if request.node == from => {
+            Message::Join(request) if request.node == from => {
                 if is_sender_uncounted {
-                    self.send_report(from, Rpc::RemovalNotice);
+                    self.send_report(from, Message::RemovalNotice);
                 }
                 return incarnation == 0 || request.incarnation == incarnation;
             }
             // This request only asks for a confirmed commit index, and counts towards no quorum. It must be accepted, because a
             // replica that may have lost data needs that index before it accepts a removal notice (`quarantine.rs`).
-            Rpc::BarrierRequest { .. } => {
+            Message::BarrierRequest { .. } => {
                 if is_sender_uncounted {
-                    self.send_report(from, Rpc::RemovalNotice);
+                    self.send_report(from, Message::RemovalNotice);
                 }
                 return true;
             }
             // A leader's messages are exempt unless the leader is uncounted. They are also exempt if this replica's record may be
             // outdated (see "Outdated records" above).
-            Rpc::AppendEntries { .. }
-            | Rpc::Heartbeat { .. }
-            | Rpc::Quiesce { .. }
-            | Rpc::InstallSnapshot { .. }
-            | Rpc::TimeoutNow => {
+            Message::AppendEntries { .. }
+            | Message::Heartbeat { .. }
+            | Message::Quiesce { .. }
+            | Message::InstallSnapshot { .. }
+            | Message::TimeoutNow => {
                 !is_sender_uncounted || self.is_later_than_last_change(sender.term)
             }
             // These messages count towards no quorum, so any incarnation may send them. `Join` here is a forwarded request.
-            Rpc::MembershipRequest
-            | Rpc::WakeUp
-            | Rpc::RemovalNotice(_)
-            | Rpc::CommitNotice(_)
-            | Rpc::HistoryRequest { .. }
-            | Rpc::HistoryResponse(_)
-            | Rpc::HistoryUnsupported
-            | Rpc::BarrierResponse { .. }
-            | Rpc::Join { .. }
-            | Rpc::JoinRefused(_) => true,
+            Message::MembershipRequest
+            | Message::WakeUp
+            | Message::RemovalNotice(_)
+            | Message::CommitNotice(_)
+            | Message::HistoryRequest { .. }
+            | Message::HistoryResponse(_)
+            | Message::BarrierResponse { .. }
+            | Message::Join(_)
+            | Message::JoinRefused(_) => true,
             // A candidate with a newer configuration has the more recent record of the incarnations.
-            Rpc::PreVote(request) | Rpc::RequestVote(request) => {
+            Message::PreVote(request) | Message::RequestVote(request) => {
                 request.configuration > self.membership.index
             }
             // Only the known incarnation may send these.
-            Rpc::PreVoteResponse { .. }
-            | Rpc::RequestVoteResponse { .. }
-            | Rpc::AppendEntriesResponse(_)
-            | Rpc::HeartbeatResponse { .. }
-            | Rpc::TransferLeadership { .. }
-            | Rpc::StaleTerm
-            | Rpc::LeadershipRequest
-            | Rpc::LeadershipOffer
-            | Rpc::ProposeConfChange { .. }
-            | Rpc::Propose { .. }
-            | Rpc::ProposeResponse { .. }
-            | Rpc::ReadIndex { .. }
-            | Rpc::ReadIndexResponse { .. } => false,
+            Message::PreVoteResponse { .. }
+            | Message::RequestVoteResponse { .. }
+            | Message::AppendEntriesResponse(_)
+            | Message::HeartbeatResponse { .. }
+            | Message::TransferLeadership { .. }
+            | Message::StaleTerm
+            | Message::LeadershipRequest
+            | Message::LeadershipOffer
+            | Message::WillingToLead
+            | Message::ProposeConfChange { .. }
+            | Message::Propose { .. }
+            | Message::ProposeResponse { .. }
+            | Message::ReadIndex { .. }
+            | Message::ReadIndexResponse { .. } => false,
         };
         let is_periodic = matches!(
-            rpc,
-            Rpc::MembershipRequest | Rpc::WakeUp | Rpc::Heartbeat { .. } | Rpc::Quiesce { .. }
+            message,
+            Message::MembershipRequest
+                | Message::WakeUp
+                | Message::Heartbeat { .. }
+                | Message::Quiesce { .. }
         );
         // An uncounted sender gets a removal notice for each refused message. It also gets one for each periodic message, so that it
         // learns its status even if it sends only exempt messages.
         if is_sender_uncounted && (is_periodic || !is_exempt) {
-            self.send_report(from, Rpc::RemovalNotice);
+            self.send_report(from, Message::RemovalNotice);
         }
         if incarnation == 0 || is_exempt {
             return true;
@@ -113,8 +116,8 @@ impl Group {
         if let Role::Leader(leader) = &mut self.role
             && known.is_none()
             && matches!(
-                rpc,
-                Rpc::AppendEntriesResponse(_) | Rpc::HeartbeatResponse { .. }
+                message,
+                Message::AppendEntriesResponse(_) | Message::HeartbeatResponse { .. }
             )
         {
             leader.unrecorded_incarnations.insert(from, incarnation);

@@ -6,7 +6,7 @@ use crate::raft::Limits;
 use crate::raft::effects::Input;
 use crate::raft::extensions::incarnation::Identity;
 use crate::raft::membership::{Member, MemberRole};
-use crate::raft::message::{Envelope, Message};
+use crate::raft::message::{Envelope, Message, Report};
 use crate::traits::{PeerAddress, StoredGroup};
 use crate::types::Index;
 use crate::types::{GroupId, HardState, Term};
@@ -54,10 +54,11 @@ fn after_reports(incarnations: [u64; 3]) -> Group {
             to: id(3),
             term,
             incarnation,
-            message: Message::Removed {
+            message: Message::RemovalNotice(Report {
                 membership: membership(200, incarnations).into(),
                 applied: Index(200),
-            },
+                history: None,
+            }),
         }));
     }
     replica

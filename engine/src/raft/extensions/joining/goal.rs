@@ -26,9 +26,8 @@ use std::collections::BTreeSet;
 
 use crate::raft::conf_change::{Change, ConfChange, Transition};
 use crate::raft::membership::{Member, MemberRole};
-use crate::raft::message::{JoinRefusal, JoinRequest};
+use crate::raft::message::{JoinRefusal, JoinRequest, Message};
 use crate::raft::proposals::NO_REQUEST;
-use crate::raft::rpc::Rpc;
 use crate::raft::{Group, Role};
 use crate::types::NodeId;
 
@@ -185,10 +184,13 @@ impl Group {
     ///
     /// If this replica is the leader, the request can only be for a new address. The leader handles that request itself, and sends nothing.
     fn send_join_request(&mut self, member: Member) {
+        let wants_witness_role = member.role == MemberRole::Witness;
         let request = JoinRequest {
             node: self.node,
             incarnation: self.incarnation,
             member,
+            // A witness without a barrier does not vote, and this flag tells the leader so. A learner has no vote, and needs no such flag.
+            lacks_barrier: wants_witness_role && self.awaits_barrier(),
         };
         if matches!(self.role, Role::Leader(_)) {
             if let Err(reason) = self.append_join_change(&request) {
@@ -200,9 +202,6 @@ impl Group {
         let mut peers = self.configuration.all();
         peers.extend(self.lifecycle.contacts());
         peers.remove(&self.node);
-        let wants_witness_role = request.member.role == MemberRole::Witness;
-        // A witness without a barrier does not vote, and this flag tells the leader so. A learner has no vote, and needs no such flag.
-        let lacks_barrier = wants_witness_role && self.awaits_barrier();
         let is_wiped = self.group_has_other_incarnation();
         let may_request_barrier = wants_witness_role || !is_wiped;
         if self.awaits_barrier() && may_request_barrier {
@@ -211,10 +210,7 @@ impl Group {
         let Some(to) = self.next_recipient(self.leader, &peers) else {
             return;
         };
-        let join = Rpc::Join {
-            request: Box::new(request),
-            lacks_barrier,
-        };
+        let join = Message::Join(Box::new(request));
         let is_new_witness = self.joins_as_witness();
         if !is_new_witness {
             return self.send(to, join);
@@ -225,7 +221,7 @@ impl Group {
         // 3. The leader cannot issue a barrier without a quorum.
         if self.awaits_barrier() {
             // Only the leader can supply the barrier, and it may not be among `peers`. The response to this request lists all members.
-            self.send(to, Rpc::MembershipRequest);
+            self.send(to, Message::MembershipRequest);
         } else {
             self.send_when_durable(to, join);
         }

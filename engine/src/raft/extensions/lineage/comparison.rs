@@ -12,7 +12,7 @@
 //! - A replica's **lineage** consists of `founding` and the marks of its recent terms.
 //! - A replica's **summary**, which it sends to peers, consists of its lineage and its last committed entry.
 //!
-//! Earlier releases neither draw nor store these numbers, so a missing mark proves nothing. If a replica lacks `founding`, the
+//! A stored log can begin with terms that have no such number, so a missing mark proves nothing. If a replica lacks `founding`, the
 //! comparison also uses **incarnations**: the random ids of the members' data directories, which each membership records
 //! ([`incarnation`](crate::raft::extensions::incarnation)). Two foundings on different disks have no incarnation in common.
 
@@ -104,7 +104,7 @@ impl Evidence<'_> {
                 .is_disjoint(&peer.recorded_incarnations)
                 || self.recorded_incarnations.contains(&peer.node_incarnation)
                 || peer.recorded_incarnations.contains(&self.node_incarnation);
-            // A node that has left the group, or runs an earlier release, sends only its membership, so its summary is empty. All
+            // A node that has left the group sends only its membership, so its summary is empty. All
             // members may have been replaced between that membership and this replica's. The lack of a common incarnation therefore
             // proves nothing.
             let is_membership_only = *peer.summary == HistorySummary::default()
@@ -128,8 +128,8 @@ impl Evidence<'_> {
     /// Whether this replica may be an initial member of the other's group, and too far behind to have recorded any incarnation.
     fn may_be_lagging_initial_member(&self, other: &Self) -> bool {
         // A lack of recorded incarnations can also mean that this replica stems from a second founding:
-        // 1. The group is founded on an earlier release. Its replicas have no `founding`, and later record incarnations.
-        // 2. The group is founded again on a newer release. The new replicas have `founding`, but no recorded incarnations yet.
+        // 1. The group's first entries have no marks. Its replicas have no `founding`, and later record incarnations.
+        // 2. The group is founded again. The new replicas have `founding`, but no recorded incarnations yet.
         // This function runs only if at least one replica lacks `founding`. If this replica has `founding`, the other one therefore
         // lacks it, and may stem from step 1.
         let may_be_second_founding =

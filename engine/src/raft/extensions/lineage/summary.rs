@@ -11,15 +11,11 @@ use super::{Lineage, Mark, RETAINED_MARKS};
 use crate::types::{Index, Term};
 
 /// A summary of a replica's history, which it sends to a peer for comparison.
-///
-/// A replica also stores its own summary on disk, next to its membership. A stored summary uses only `lineage` and `commit`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct HistorySummary {
+pub struct HistorySummary {
+    /// The marks of the sender's log.
     pub lineage: Lineage,
-    /// In a sent summary, the sender's last committed entry.
-    ///
-    /// In a stored summary, this field has another use, and is usually zero. A joining witness (a voter without data) stores its
-    /// [barrier](crate::raft::extensions::barrier) here: the commit index that a candidate must have reached to get the witness's vote.
+    /// The sender's last committed entry.
     pub commit: (Index, Term),
     /// Whether the sender leads in the term of the message. If so, a comparison also uses the marks of its uncommitted entries.
     pub leads: bool,
@@ -55,7 +51,7 @@ impl HistorySummary {
     /// The check needs two marks: that of the entry's term, and the next one, which shows where the term ends. For example, `other`
     /// has last committed an entry of term 3. A lineage that keeps only the marks of terms 20 to 35 cannot check that entry.
     ///
-    /// A mark may also never have existed, because a leader of an earlier release draws none. A lineage drops old marks only when it is
+    /// A mark may also never have existed, because a stored log can have terms without one. A lineage drops old marks only when it is
     /// long, so a missing mark counts as dropped only if at least `RETAINED_MARKS / 2` later marks exist.
     pub(in crate::raft) fn has_dropped_marks_needed_by(&self, other: &Self) -> bool {
         let (_, term) = other.commit;

@@ -105,17 +105,12 @@ fn incarnations_protect_a_group_of_an_earlier_release() {
 fn a_long_lineage_keeps_its_founding_and_proves_only_its_latest_terms() {
     let marks: Vec<_> = (1..=40).map(|term| (term, term, 7)).collect();
     let mut long = summary(&marks, (40, 40));
-    assert_eq!(HistorySummary::decode(&long.encode()).as_ref(), Some(&long));
+    assert_eq!(HistorySummary::decode(&long.encode()).as_ref(), Ok(&long));
     assert_eq!(long.lineage.pruned(Index(39)), None);
-    let unpruned = long.encode();
     long.lineage = long
         .lineage
         .pruned(Index(40))
         .expect("all members have the last term");
-    assert!(
-        unpruned.starts_with(&long.encode()),
-        "release 0.4.0 reads 16 marks"
-    );
     assert_eq!(long.lineage.founding, Some(7));
     assert!(!long.has_dropped_marks_needed_by(&summary(&marks[..25], (25, 25))));
     assert!(long.has_dropped_marks_needed_by(&summary(&marks[..24], (24, 24))));

@@ -16,8 +16,8 @@
 
 use crate::raft::Group;
 use crate::raft::effects::Input;
+use crate::raft::message::Message;
 use crate::raft::read_index::ReadMode;
-use crate::raft::rpc::Rpc;
 use crate::types::NodeId;
 
 /// The election timeout that expires at the next tick. It is the delay of the first voter in the failover order.
@@ -75,7 +75,7 @@ impl Group {
     fn wake_voters(&mut self, leader: NodeId) {
         for peer in self.configuration.all() {
             if peer != self.node && peer != leader && self.configuration.may_lead(peer) {
-                self.send(peer, Rpc::WakeUp);
+                self.send(peer, Message::WakeUp);
             }
         }
     }

@@ -4,9 +4,9 @@
 //! 2. If so, the leader sends `Quiesce` instead of the heartbeats. The message names a period in ticks (the setting `rest_ticks`).
 //! 3. A follower quiesces too, without a response (`on_quiesce`). A follower that cannot quiesce responds, which wakes the leader.
 
+use crate::raft::message::Message;
 use crate::raft::progress::{Progress, ProgressState};
 use crate::raft::read_index::ReadMode;
-use crate::raft::rpc::Rpc;
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId};
 
@@ -33,7 +33,7 @@ impl Group {
         // The leader wakes after three quarters of the period, so that it wakes first even if a follower's clock is faster.
         self.quiescence.remaining_ticks = ticks - ticks / 4;
         for to in reachable {
-            self.send(to, Rpc::Quiesce { commit, ticks });
+            self.send(to, Message::Quiesce { commit, ticks });
         }
         true
     }
@@ -125,7 +125,7 @@ impl Group {
             let own_commit = self.log.commit();
             self.acknowledge_up_to(from, own_commit);
         } else if is_leader_unconfirmed || is_stale {
-            self.send(from, Rpc::WakeUp);
+            self.send(from, Message::WakeUp);
         } else {
             // The follower takes the longer of the leader's period and its own, so that the leader wakes first.
             self.quiescence.remaining_ticks =

@@ -20,13 +20,11 @@
 
 use crate::raft::effects::Input;
 use crate::raft::message::{Envelope, Message};
-use crate::raft::rpc::Rpc;
 use crate::raft::{Group, Role};
 use crate::types::NodeId;
 
 impl Group {
     /// Wakes the replica if `input` requires it. Ticks, completions of earlier work, heartbeat responses and `Quiesce` do not.
-    /// `Message::Rest` is the name of `Quiesce` on the wire.
     pub(in crate::raft) fn wake_for(&mut self, input: &Input) {
         let stays_quiesced = match input {
             Input::Tick
@@ -36,7 +34,7 @@ impl Group {
             | Input::Compact(_) => true,
             Input::Message(envelope) => matches!(
                 envelope.message,
-                Message::HeartbeatResponse { .. } | Message::Rest { .. }
+                Message::HeartbeatResponse { .. } | Message::Quiesce { .. }
             ),
             // Any lost connection wakes a leader. A follower wakes only if it has lost the connection to its leader.
             Input::PeerDown(node) => {
@@ -64,7 +62,17 @@ impl Group {
         }
         let was_quiesced = std::mem::take(&mut self.quiescence.remaining_ticks) > 0;
         if was_quiesced && let Some(leader) = leader_to_wake.filter(|&leader| leader != self.node) {
-            self.send(leader, Rpc::WakeUp); // The leader's next heartbeat serves as the response.
+            self.send(leader, Message::WakeUp); // The leader's next heartbeat serves as the response.
+        }
+    }
+
+    /// Handles a `WakeUp`, after `wake_for` has woken this replica.
+    ///
+    /// A node also sends that message when it stops serving. A leader quiesces once its peers have responded to a heartbeat, so it must
+    /// not rely on an earlier response of this peer.
+    pub(in crate::raft) fn on_wake_up(&mut self, from: NodeId) {
+        if let Role::Leader(leader) = &mut self.role {
+            leader.reads.forget_heartbeat_response(from);
         }
     }
 
@@ -95,7 +103,7 @@ impl Group {
         others.remove(&self.node);
         others
             .into_iter()
-            .map(|peer| self.envelope(peer, self.term(), Rpc::WakeUp))
+            .map(|peer| self.envelope(peer, self.term(), Message::WakeUp))
             .collect()
     }
 
@@ -109,7 +117,7 @@ impl Group {
     /// Returns the wake-up messages that this replica has queued, and that the caller has not taken yet.
     fn unsent_wake_ups(&self) -> impl Iterator<Item = &Envelope> {
         let unsent = self.effects.iter().flat_map(|effects| &effects.send);
-        unsent.filter(|envelope| envelope.message.is_wake_up_call())
+        unsent.filter(|envelope| envelope.message == Message::WakeUp)
     }
 
     /// Wakes the peers that a configuration change has removed. The leader sends them nothing after this.
@@ -123,7 +131,7 @@ impl Group {
         let is_enabled = self.limits.rest_ticks > 0;
         let needs_wake_up = |id: &NodeId| is_enabled && is_selected(self, *id);
         for peer in peers.filter(needs_wake_up).collect::<Vec<_>>() {
-            self.send(peer, Rpc::WakeUp);
+            self.send(peer, Message::WakeUp);
         }
     }
 }
@@ -137,7 +145,7 @@ impl Group {
 ///   because a leader also sends one when it stops leading.
 fn should_wake_leader(leader: NodeId, input: &Input) -> bool {
     match input {
-        Input::Message(envelope) => envelope.from != leader || envelope.message.is_wake_up_call(),
+        Input::Message(envelope) => envelope.from != leader || envelope.message == Message::WakeUp,
         Input::PeerDown(_) => false,
         _ => true,
     }

@@ -14,8 +14,7 @@ use std::collections::BTreeSet;
 
 use super::{SURVIVOR_TIMEOUTS, TERM_LEAP};
 use crate::raft::candidate::Candidate;
-use crate::raft::message::Scope;
-use crate::raft::rpc::Rpc;
+use crate::raft::message::{Message, Scope};
 use crate::raft::{Group, Role};
 use crate::types::{NodeId, Term};
 
@@ -48,17 +47,17 @@ impl Group {
         &mut self,
         from: NodeId,
         term: Term,
-        rpc: &Rpc,
+        message: &Message,
     ) -> bool {
         if !(self.is_recovery_candidate() && matches!(self.role, Role::PreCandidate(_))) {
             return false;
         }
-        match *rpc {
+        match *message {
             // A granted pre-vote carries the term that was requested. A refusal carries the survivor's own term.
-            Rpc::PreVoteResponse { granted: true } if term == self.recovery_term() => {
+            Message::PreVoteResponse { granted: true } if term == self.recovery_term() => {
                 self.count_survivor_vote(from, /* granted */ true);
             }
-            Rpc::PreVoteResponse { granted: false } => {
+            Message::PreVoteResponse { granted: false } => {
                 self.count_survivor_vote(from, /* granted */ false);
                 if term > self.term() {
                     self.follow_term(term, None); // The next attempt starts from this term.
@@ -66,7 +65,7 @@ impl Group {
             }
             // The caller handles the messages that are valid in any term. All others are dropped, so that a survivor's own campaign
             // does not end this pre-vote.
-            _ => return rpc.scope() != Scope::AnyTerm,
+            _ => return message.scope() != Scope::AnyTerm,
         }
         true
     }
@@ -98,13 +97,13 @@ impl Group {
     /// voted gets the request too. Granting the vote again resets its election timer, which keeps it from campaigning.
     fn request_survivor_votes(&mut self) {
         let request = self.vote_request(/* transfer */ true);
-        let (term, rpc) = match self.role {
-            Role::PreCandidate(_) => (self.recovery_term(), Rpc::PreVote(request)),
-            _ => (self.term(), Rpc::RequestVote(request)),
+        let (term, message) = match self.role {
+            Role::PreCandidate(_) => (self.recovery_term(), Message::PreVote(request)),
+            _ => (self.term(), Message::RequestVote(request)),
         };
         for survivor in self.survivors().cloned().unwrap_or_default() {
             if survivor != self.node {
-                self.send_in_term(survivor, term, rpc.clone());
+                self.send_in_term(survivor, term, message.clone());
             }
         }
     }

@@ -25,16 +25,15 @@
 
 use super::recovery_count;
 use crate::raft::Group;
-use crate::raft::message::VoteRequest;
-use crate::raft::rpc::{Rpc, Sender};
+use crate::raft::message::{Message, Sender, VoteRequest};
 use crate::types::{Index, Term};
 
 /// Returns the request if the message asks for a pre-vote or a vote in a recovery.
 ///
 /// Such a request has the `transfer` flag, as in a leadership transfer, and a term far above that of the candidate's last entry. Each
 /// recovery raises the term by a large, fixed amount. `recovery_count` divides a term by that amount.
-fn recovery_request(sender: Sender, rpc: &Rpc) -> Option<VoteRequest> {
-    let (Rpc::PreVote(request) | Rpc::RequestVote(request)) = rpc else {
+fn recovery_request(sender: Sender, message: &Message) -> Option<VoteRequest> {
+    let (Message::PreVote(request) | Message::RequestVote(request)) = message else {
         return None;
     };
     let has_leapt = recovery_count(sender.term) > recovery_count(request.last_term);
@@ -46,14 +45,14 @@ impl Group {
     pub(in crate::raft) fn must_refuse_unchecked_recovery(
         &self,
         sender: Sender,
-        rpc: &Rpc,
+        message: &Message,
     ) -> bool {
         let is_history_checked = self.incarnation != 0 && sender.incarnation != 0;
-        !is_history_checked && self.recovery_may_lose_committed_entries(sender, rpc, Term::ZERO)
+        !is_history_checked && self.recovery_may_lose_committed_entries(sender, message, Term::ZERO)
     }
 
     /// Whether the candidate of a recovery may lack a committed entry, although the summary of its log up to `summarized_term` shows no
-    /// conflict. A summary ends before the log if it was delayed, or if the last entries are from a leader of an earlier release.
+    /// conflict. A summary ends before the log if it was delayed, or if the last entries are of a term without a mark.
     ///
     /// The doubt arises if the candidate's last term lies strictly between this replica's last term and its current term. In the example
     /// above, A's last term (2) lies between B's last term (1) and B's current term (3). A's log comes from the leader of term 2, which
@@ -61,10 +60,10 @@ impl Group {
     pub(in crate::raft) fn recovery_may_lose_committed_entries(
         &self,
         sender: Sender,
-        rpc: &Rpc,
+        message: &Message,
         summarized_term: Term,
     ) -> bool {
-        let Some(request) = recovery_request(sender, rpc) else {
+        let Some(request) = recovery_request(sender, message) else {
             return false;
         };
         let is_whole_log_summarized = request.last_term <= summarized_term;
@@ -82,11 +81,12 @@ impl Group {
     ///
     /// If this replica stayed silent, the candidate would report it as unreachable. The operator would then repeat the recovery without
     /// the survivor that has the committed entries.
-    pub(in crate::raft) fn refuse_recovery(&mut self, sender: Sender, rpc: &Rpc) {
-        let is_pre_vote = matches!(rpc, Rpc::PreVote(_)) && recovery_request(sender, rpc).is_some();
+    pub(in crate::raft) fn refuse_recovery(&mut self, sender: Sender, message: &Message) {
+        let is_pre_vote =
+            matches!(message, Message::PreVote(_)) && recovery_request(sender, message).is_some();
         if is_pre_vote && self.configuration.contains(sender.node) {
             tracing::error!(group = %self.id, node = %sender.node, "this survivor refuses a recovery, because that node may lack committed entries: stop that node, and recover without it");
-            self.send(sender.node, Rpc::PreVoteResponse { granted: false });
+            self.send(sender.node, Message::PreVoteResponse { granted: false });
         }
     }
 }

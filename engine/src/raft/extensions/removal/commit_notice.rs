@@ -7,7 +7,7 @@
 //! 2. The remaining voters have not applied the change, so they still need the vote of node 3.
 //! 3. Node 3 refuses its vote, because their logs are shorter than its own.
 //!
-//! A [`Rpc::CommitNotice`] has the index and term of the sender's last committed entry. A voter whose log has that entry commits it
+//! A [`Message::CommitNotice`] has the index and term of the sender's last committed entry. A voter whose log has that entry commits it
 //! too (Raft §5.3), and applies the change (`adopt_peer_commit`). A notice is sent in two cases:
 //!
 //! - A former voter, such as node 3, sends one when it refuses its vote (`maybe_send_commit_notice`).
@@ -18,7 +18,7 @@
 //! have a shorter log, or be a witness (a voter without data).
 
 use crate::raft::extensions::lineage::HistorySummary;
-use crate::raft::rpc::Rpc;
+use crate::raft::message::Message;
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId};
 
@@ -31,7 +31,7 @@ impl Group {
         candidate_configuration: Index,
     ) {
         if candidate_configuration < self.membership.index && !self.configuration.votes(self.node) {
-            self.send_report(to, Rpc::CommitNotice);
+            self.send_report(to, Message::CommitNotice);
         }
     }
 

@@ -253,7 +253,7 @@ impl Invariants {
             Some(&admitted) => life == Some(admitted),
             None => !self.wipes.contains_key(&id) || standing == Some(Standing::Joining),
         };
-        is_same && standing != Some(Standing::Lost)
+        is_same && standing != Some(Standing::Quarantined)
     }
 
     fn has_longest_log(&self, id: NodeId, group: GroupId) -> bool {

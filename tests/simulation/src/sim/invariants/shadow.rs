@@ -39,7 +39,7 @@ impl Shadow {
         Self {
             hard_state,
             description: description.map(|description| Description {
-                standing: Standing::Lost,
+                standing: Standing::Quarantined,
                 ..description
             }),
             ..Self::default()

@@ -1,0 +1,37 @@
+//! The code of each kind of message. A response to an append or to a proposal has one kind for each outcome.
+
+pub const PRE_VOTE: u8 = 1;
+pub const PRE_VOTE_RESPONSE: u8 = 2;
+pub const REQUEST_VOTE: u8 = 3;
+pub const REQUEST_VOTE_RESPONSE: u8 = 4;
+pub const APPEND: u8 = 5;
+pub const APPEND_ACCEPTED: u8 = 6;
+pub const APPEND_REJECTED: u8 = 7;
+pub const HEARTBEAT: u8 = 8;
+pub const HEARTBEAT_RESPONSE: u8 = 9;
+pub const TIMEOUT_NOW: u8 = 10;
+pub const PROPOSE: u8 = 11;
+pub const PROPOSE_ACCEPTED: u8 = 12;
+pub const READ_INDEX: u8 = 13;
+pub const READ_INDEX_RESPONSE: u8 = 14;
+pub const INSTALL_SNAPSHOT: u8 = 15;
+pub const TRANSFER_LEADERSHIP: u8 = 16;
+pub const PROPOSE_CONF_CHANGE: u8 = 17;
+pub const APPEND_STATE_MISSING: u8 = 18;
+pub const MEMBERSHIP_REQUEST: u8 = 19;
+pub const REMOVAL_NOTICE: u8 = 20;
+pub const JOIN: u8 = 21;
+pub const JOIN_REFUSED: u8 = 22;
+pub const APPEND_NO_SPACE: u8 = 23;
+pub const QUIESCE: u8 = 24;
+pub const LEADERSHIP_REQUEST: u8 = 25;
+pub const STALE_TERM: u8 = 26;
+pub const PROPOSE_REFUSED: u8 = 27;
+pub const LEADERSHIP_OFFER: u8 = 28;
+pub const WILLING_TO_LEAD: u8 = 29;
+pub const WAKE_UP: u8 = 30;
+pub const BARRIER_REQUEST: u8 = 31;
+pub const BARRIER_RESPONSE: u8 = 32;
+pub const COMMIT_NOTICE: u8 = 33;
+pub const HISTORY_REQUEST: u8 = 34;
+pub const HISTORY_RESPONSE: u8 = 35;
