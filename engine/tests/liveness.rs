@@ -212,7 +212,6 @@ fn a_witness_is_added_only_on_a_repeated_request() {
         node: id(4),
         incarnation: 0,
         member: member(4, Witness),
-        lacks_barrier: false,
     }));
     hear(&mut group, 4, Term(3), request.clone());
     assert_eq!(group.log().last(), Index(10));

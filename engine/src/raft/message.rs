@@ -262,8 +262,6 @@ pub struct JoinRequest {
     pub incarnation: u64,
     /// The requested role, and the node's address.
     pub member: Member,
-    /// Whether the node wants to be a witness, and still waits for its [`Message::BarrierResponse`].
-    pub lacks_barrier: bool,
 }
 
 /// The reason why a node cannot join a group.

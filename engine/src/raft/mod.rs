@@ -175,7 +175,7 @@ pub struct Group {
     /// The term in which this replica has transferred its leadership away, or zero for none. After such a transfer, the replica does
     /// not ask to get the leadership back, even as the preferred leader.
     transferred_away_in: Term,
-    /// Ticks since this replica last asked its peers for the membership. It keeps asking until the membership records `incarnation`.
+    /// Ticks since this replica last asked its peers for the membership, while the group has recorded another incarnation of its node.
     membership_request_elapsed: u32,
     /// Whether the replica started as an initial member with an empty log. Either the group is new, or this node's disk was wiped.
     is_new_initial_member: bool,

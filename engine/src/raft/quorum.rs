@@ -51,30 +51,6 @@ pub fn joint_index(
     }
 }
 
-/// Returns the highest index that is safe to commit while a pending change removes voters. `stays` is true for the voters that
-/// remain after that change.
-///
-/// An index is safe if every majority of `voters` includes a remaining voter that holds it. The remaining voters can then block the
-/// election of a candidate that lacks a committed entry. The result is zero if too few voters remain for that.
-///
-/// For example, voters A, B and C hold 9, 7 and 9, and C leaves. B and C are a majority, in which only B remains. B holds 7, so the
-/// result is 7.
-pub fn blocking_index(
-    voters: &BTreeSet<NodeId>,
-    stays: impl Fn(NodeId) -> bool,
-    matched: impl Fn(NodeId) -> Index,
-) -> Index {
-    let remaining = voters.iter().copied().filter(|&id| stays(id));
-    let mut indexes: Vec<Index> = remaining.map(matched).collect();
-    indexes.sort_unstable();
-    let blocking_count = voters.len().div_ceil(2); // any set of this many voters overlaps every majority
-    let position = indexes.len().checked_sub(blocking_count);
-    position
-        .and_then(|position| indexes.get(position))
-        .copied()
-        .unwrap_or_default()
-}
-
 /// Counts the votes of one set of voters. `vote` returns `None` for a voter that has not responded.
 pub fn majority_vote(
     voters: &BTreeSet<NodeId>,
@@ -129,25 +105,6 @@ mod tests {
             let got = majority_index(&voters, |id| Index(matched[id.get() as usize - 1]));
             assert_eq!(got, want.map(Index), "matched={matched:?}");
         }
-    }
-
-    #[test]
-    fn blocking_index_is_held_by_a_remaining_voter_in_every_majority() {
-        for (matched, leaving, want) in [
-            (&[9, 0][..], 2, 9), // a majority of two includes both
-            (&[9, 0, 9], 3, 0),
-            (&[9, 7, 9], 3, 7),
-            (&[9, 7, 0, 9], 4, 7), // three of four are a majority
-            (&[9, 8, 7, 0, 9], 5, 7),
-            (&[9], 1, 0), // no voter stays
-        ] {
-            let voters = ids(u32::try_from(matched.len()).expect("small"));
-            let stays = |id: NodeId| id.get() != leaving;
-            let held = |id: NodeId| Index(matched[id.get() as usize - 1]);
-            let got = blocking_index(&voters, stays, held);
-            assert_eq!(got, Index(want), "matched={matched:?}, {leaving} leaves");
-        }
-        assert_eq!(blocking_index(&ids(0), |_| true, |_| Index(9)), Index::ZERO);
     }
 
     #[test]

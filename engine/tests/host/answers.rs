@@ -350,7 +350,6 @@ fn a_witness_is_added_when_it_asks_again() {
             node: id(2),
             incarnation: 0,
             member,
-            lacks_barrier: false,
         };
         from_two(node, 1, Message::Join(Box::new(request)));
         node.status()[0].membership.members.contains_key(&id(2))
@@ -443,7 +442,6 @@ fn a_request_to_join_does_not_outlive_the_next_life() {
             node: id(2),
             incarnation,
             member: member.clone(),
-            lacks_barrier: false,
         }))
     };
     say(&mut node, 11, join(11));

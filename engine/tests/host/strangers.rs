@@ -55,7 +55,6 @@ fn a_stranger_writes_nothing_moves_no_leader_and_removes_no_replica() {
         node: id(8),
         incarnation: 0,
         member: voters([8]).members[&id(8)].clone(),
-        lacks_barrier: false,
     };
     for message in [
         Message::Propose {
@@ -178,7 +177,6 @@ fn join(node: &mut Driven, incarnation: u64) -> bool {
         node: id(9),
         incarnation,
         member: member(9),
-        lacks_barrier: false,
     };
     node.outbox.clear();
     node.inbox
@@ -259,7 +257,6 @@ fn a_host_that_is_too_long_or_unprintable_is_neither_forwarded_nor_logged() {
             node: id(9),
             incarnation: INCARNATION,
             member,
-            lacks_barrier: false,
         }));
         let of_member = Envelope {
             from: id(1),

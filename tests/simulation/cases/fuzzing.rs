@@ -89,7 +89,7 @@ fn the_search_finds_figure_8() {
     let finds = |seed| {
         let mut search = schedules::Search::new(seed).with_commit_by_counting();
         let mut findings = (0..20_000).filter_map(|_| search.run(Guidance::States).err());
-        // Behind a removal or in a recovery, the same bug can break another rule first.
+        // In a recovery, the same bug can break another rule first.
         findings.any(|it| it.violation.rule == Rule::LeaderCompleteness)
     };
     assert!((1..=5).any(finds));

@@ -178,7 +178,6 @@ fn take_append_response(kind: u8, meta: &mut Bytes) -> Result<AppendResponse, Er
 
 fn take_join(meta: &mut Bytes) -> Result<JoinRequest, Error> {
     let incarnation = u64(meta)?;
-    let lacks_barrier = take_flag(meta)?;
     // The node, its role and its address are encoded as a membership with exactly one member.
     let mut joiner = take_membership(meta)?.members.into_iter();
     match (joiner.next(), joiner.next()) {
@@ -186,7 +185,6 @@ fn take_join(meta: &mut Bytes) -> Result<JoinRequest, Error> {
             node,
             incarnation,
             member,
-            lacks_barrier,
         }),
         _ => Err(Error::Malformed("not one member who joins")),
     }

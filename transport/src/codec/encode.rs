@@ -181,7 +181,6 @@ fn put_vote(meta: &mut BytesMut, kind: u8, request: VoteRequest) {
 /// three are encoded as a membership with exactly one member.
 fn put_join(meta: &mut BytesMut, request: &JoinRequest) {
     put_kind(meta, kind::JOIN, &[request.incarnation]);
-    meta.put_u8(request.lacks_barrier.into());
     let joiner = [(request.node, request.member.clone())];
     put_bytes(meta, &Membership::new(joiner.into()).encode());
 }

@@ -168,7 +168,6 @@ fn rare_messages() -> Vec<Message> {
             node: id(6),
             incarnation: 76,
             member: member(6),
-            lacks_barrier: true,
         })),
     ];
     let reasons = [

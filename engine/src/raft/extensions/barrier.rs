@@ -174,7 +174,7 @@ impl Group {
     /// Continues the join with a new barrier. The replica first enters the barrier's term, so it rejects leaders of earlier terms.
     ///
     /// - A replica that knows its leader asks it for a snapshot.
-    /// - A new witness that knows no leader sends its join request, which has waited for the barrier.
+    /// - A witness that knows no leader sends its join request, which has waited for the barrier.
     fn continue_join_with_barrier(&mut self, term: Term) {
         // A witness's barrier must be written to the disk.
         self.history.needs_write |= self.barrier_to_store().is_some();
@@ -225,6 +225,3 @@ impl Group {
         }
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -56,8 +56,6 @@ pub(in crate::raft) struct JoinRound {
     catch_up_index: Index,
     /// The leader's tick count at the time of the request.
     pub(in crate::raft) tick: u64,
-    /// Whether the node asks to be a witness, and cannot vote yet because it has no barrier.
-    pub(in crate::raft) lacks_barrier: bool,
 }
 
 impl Group {
@@ -74,7 +72,6 @@ impl Group {
         let is_forwarded = from != request.node;
         if matches!(self.role, Role::Leader(_)) {
             self.effects().learned.push((request.node, address));
-            self.update_lacks_barrier(request.node, request.lacks_barrier);
             if let Err(reason) = self.append_join_change(&request) {
                 self.send(request.node, Message::JoinRefused(reason));
             }
@@ -258,26 +255,13 @@ impl Group {
         let Role::Leader(leader) = &mut self.role else {
             return None;
         };
-        let previous = leader.join_rounds.get(&request.node);
         let round = JoinRound {
-            // `on_join` has just written this request's `lacks_barrier` into the previous round, so the value is up to date.
-            lacks_barrier: previous.is_some_and(|previous| previous.lacks_barrier),
             incarnation: request.incarnation,
             catch_up_index: self.log.commit(),
             tick: leader.ticks,
         };
         let previous = leader.join_rounds.insert(request.node, round);
         previous.filter(|previous| previous.incarnation == round.incarnation)
-    }
-
-    /// Records whether a joining witness still lacks its barrier. At the node's first request there is no round to update yet.
-    /// That is harmless, because a first request never adds a witness.
-    fn update_lacks_barrier(&mut self, node: NodeId, lacks_barrier: bool) {
-        if let Role::Leader(leader) = &mut self.role
-            && let Some(round) = leader.join_rounds.get_mut(&node)
-        {
-            round.lacks_barrier = lacks_barrier;
-        }
     }
 }
 

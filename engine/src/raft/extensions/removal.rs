@@ -111,9 +111,8 @@ impl Group {
         // and the group may have no other possible leader.
         let is_new_replica = self.must_join() && self.is_join_pending();
         let is_exempt = self.is_quarantined() || is_new_replica; // `quarantine.rs` sends the requests of a quarantined replica.
-        // A replica also asks periodically until the membership records its incarnation, to learn whether another one is recorded.
-        let is_incarnation_check_due = self.tick_incarnation_check();
-        if is_exempt || !(is_period_over || is_incarnation_check_due) {
+        let needs_more_notices = self.tick_uncounted();
+        if is_exempt || !(is_period_over || needs_more_notices) {
             return;
         }
         for to in self.known_peers() {

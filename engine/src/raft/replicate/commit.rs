@@ -5,13 +5,10 @@
 //! - A *pending* configuration change, which is appended but not applied yet, limits the commit index (`pending_change_commit_limit`).
 //! - After a loss of quorum, an operator can force a *quorum recovery*, and names the members that are left (the *survivors*). The leader
 //!   then removes the lost members. Until the survivors are a quorum of the configuration, an entry commits when all of them have it.
-//!
-//! The *halves* of a configuration are its two sets of voters in joint consensus (Raft §6), the new and the old one. Outside joint
-//! consensus, the old half is empty.
 
 use crate::raft::membership::Configuration;
 use crate::raft::progress::Wanted;
-use crate::raft::quorum::{blocking_index, joint_index};
+use crate::raft::quorum::joint_index;
 use crate::raft::{CommitNotice, Group, Role};
 use crate::types::{Index, NodeId};
 
@@ -98,21 +95,10 @@ impl Group {
 
     /// Returns the upper bound for the commit index while a configuration change is pending.
     ///
-    /// Three rules set the bound:
+    /// Two rules set the bound:
     ///
     /// - After a restart, any unapplied entry may be a change. Nothing commits until those entries have been scanned for changes.
     /// - The change itself commits only when a voter that may lead afterwards holds it (`has_electable_voter_after`).
-    /// - An entry after the change commits only when every majority includes a *remaining* voter that holds the entry. A remaining
-    ///   voter is a current voter that the change does not remove.
-    ///
-    /// The third rule exists for peers that run release 0.4.0 or earlier. If the change removes such a peer, the peer ignores
-    /// its entries after the change when it decides on a vote. Without the rule, a committed entry could be lost:
-    ///
-    /// 1. Leader L of {L, X, Y} appends the removal of X, and then another entry.
-    /// 2. L and X have both entries, so they are committed.
-    /// 3. L fails. X ignores the second entry, and elects Y, which lacks it.
-    ///
-    /// A member that the change adds is not a remaining voter, because it is sent nothing before the change is applied.
     fn pending_change_commit_limit(&self, matched: &impl Fn(NodeId) -> Index) -> Index {
         let end = self.log.last();
         if self.log.has_unscanned_entries() {
@@ -124,27 +110,7 @@ impl Group {
         if !self.has_electable_voter_after(index, &next, matched) {
             return index.prev();
         }
-        let halves = self.configuration.halves();
-        let mut voters = halves.into_iter().flatten();
-        if voters.all(|&id| next.votes(id)) {
-            return end; // the change removes no voter
-        }
-        // `blocking_index` returns the highest index that is safe in one half: each majority of that half has a remaining voter with
-        // that entry. A candidate needs a majority of both halves, so the higher of the two indexes is safe.
-        let on_remaining_voters = halves
-            .iter()
-            .map(|half| blocking_index(half, |id| next.votes(id), matched))
-            .max()
-            .unwrap_or_default();
-        // The remaining voters must hold an entry of the current term, as in Raft's Figure 8. Otherwise:
-        // 1. The log has the change, then entry A of an earlier term, and then entry B of this term.
-        // 2. B reaches a quorum with the help of the removed voter. The remaining voters hold only A, so the leader commits up to A.
-        // 3. A candidate has the change and lacks A, but its log ends in a later term than A's.
-        // 4. That log counts as newer than one that ends in A. The candidate wins with the removed voter's help, and overwrites A.
-        if self.log.term(on_remaining_voters) != Some(self.hard_state.term) {
-            return index; // the change itself may commit, but no later entry
-        }
-        on_remaining_voters.max(index)
+        end
     }
 
     /// Whether the change at `index` has reached a voter that may lead in the resulting configuration, `next`. The result is also true

@@ -111,33 +111,10 @@ impl Judge {
                 "n{node} commits entry {index} of {configuration}, which only {holders} have stored"
             ));
         }
-        if !is_alone {
-            self.check_remaining_voters(leadership, view)?;
-        }
         let needs_witness =
             !is_alone && !configuration.is_quorum(holders - configuration.witnesses);
         self.tally
             .count_if(needs_witness, Situation::WitnessDecides);
-        Ok(())
-    }
-
-    /// A voter of an earlier release that a change removes ignores the later entries in an election. Each quorum must therefore have a remaining voter
-    /// that holds them, together with an entry of the leader's term (Raft §5.4.2).
-    fn check_remaining_voters(&self, leadership: &Leadership, view: View) -> Verdict {
-        let (index, present) = (view.commit, self.configuration_at(view.membership));
-        let is_passed = |it: &&Configuration| view.membership < it.index && it.index < index;
-        let Some(next) = self.configurations.iter().find(is_passed) else {
-            return Ok(());
-        };
-        let holders = self.holders(leadership, index.max(leadership.first()));
-        let others = present.voting() - (holders & next.voting());
-        // A commit without that quorum is Figure 8 itself, which leader completeness explains better.
-        if present.is_quorum(holders) && present.is_quorum(others) {
-            return Rule::Commit.broken(format!(
-                "n{} commits entry {index} behind change {}, but {others} could elect a leader without it",
-                leadership.node, next.index
-            ));
-        }
         Ok(())
     }
 

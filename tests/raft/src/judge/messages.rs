@@ -111,7 +111,7 @@ impl Judge {
         let is_from_any_term = matches!(
             letter.envelope.message,
             Message::BarrierRequest { .. } | Message::HistoryRequest { .. }
-        ) || matches!(&letter.envelope.message, Message::Join(request) if request.lacks_barrier);
+        );
         let is_counted = !is_from_any_term
             && (self.counts(from) || letter.origin.step < self.records[from].forgot_in);
         let leadership = self.leaderships.get_mut(term);

@@ -585,7 +585,6 @@ fn message(input: &mut Unstructured<'_>) -> Result<Message> {
                     port: input.arbitrary()?,
                 },
             },
-            lacks_barrier: input.arbitrary()?,
         })),
         24 => Message::JoinRefused(JoinRefusal::OtherRole),
         25 => Message::AppendEntriesResponse(AppendResponse::NoRoom {

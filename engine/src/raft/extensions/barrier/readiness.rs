@@ -25,7 +25,7 @@ impl Group {
     ///
     /// - The leader itself.
     /// - A peer that has stored the configuration change that made it a member.
-    /// - A witness whose latest join request says that it has a barrier, if `configuration` adds no other voter.
+    /// - A witness that has asked to join, if `configuration` adds no other voter. A witness asks only once it has stored its barrier.
     ///
     /// That join request may be stale: the witness's node may have replaced its replica since, and the new replica has no barrier. The
     /// existing voters must then be enough to issue one, which is why the last case allows only one new voter.
@@ -42,11 +42,10 @@ impl Group {
         let is_only_added_voter = added_voters.eq([&voter]);
         let is_witness = configuration.witnesses.contains(&voter);
         let progress = leader.peers.get(&voter);
-        let join_round = leader.join_rounds.get(&voter); // the leader's record of the node's join request
-        let has_reported_barrier = join_round.is_some_and(|round| !round.lacks_barrier);
+        let has_asked_to_join = leader.join_rounds.contains_key(&voter);
         voter == self.node
             || progress.is_some_and(Progress::holds_own_addition)
-            || (is_witness && is_only_added_voter && has_reported_barrier)
+            || (is_witness && is_only_added_voter && has_asked_to_join)
     }
 
     /// Whether each new voter can get its barrier, both while the change to `next` is pending and afterwards.

@@ -20,9 +20,6 @@ use crate::raft::membership::{Member, MemberRole, Membership};
 use crate::raft::{Group, Joins, Role};
 use crate::types::Index;
 
-/// Election timeouts between two requests for the peers' membership, while a replica's own incarnation is not recorded.
-const INCARNATION_CHECK_TIMEOUTS: u32 = 2;
-
 impl Group {
     /// Returns the newest reported membership, if it shows that this replica is uncounted. A report that is older than the replica's own
     /// membership is ignored.
@@ -96,22 +93,14 @@ impl Group {
         }
     }
 
-    /// Advances the request timer by one tick, and returns whether the replica must ask its peers for their membership now. It
-    /// asks periodically in two cases:
+    /// Advances the request timer of an uncounted replica by one tick, and returns whether it must ask its peers for their membership now.
     ///
-    /// - A notice has shown that the replica is uncounted.
-    /// - The replica has a leader, but its own membership does not record its incarnation.
-    ///
-    /// The replica has to ask, because a leader of an earlier release sends no removal notice by itself.
-    pub(in crate::raft) fn tick_incarnation_check(&mut self) -> bool {
-        let election_ticks = self.limits.election_ticks;
-        let period = if self.report_of_other_incarnation().is_some() {
-            (election_ticks / 3).max(1) // An uncounted replica asks often, because it may need a quorum's removal notices to rejoin.
-        } else if self.leader.is_some() && !self.is_own_incarnation_recorded() {
-            INCARNATION_CHECK_TIMEOUTS * election_ticks
-        } else {
+    /// It asks often, because it may need the removal notices of a quorum to rejoin.
+    pub(in crate::raft) fn tick_uncounted(&mut self) -> bool {
+        if self.report_of_other_incarnation().is_none() {
             return false;
-        };
+        }
+        let period = (self.limits.election_ticks / 3).max(1);
         self.membership_request_elapsed = (self.membership_request_elapsed + 1) % period;
         self.membership_request_elapsed == 0
     }

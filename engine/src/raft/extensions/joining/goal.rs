@@ -164,10 +164,10 @@ impl Group {
         }
     }
 
-    /// Whether this replica is joining as a *new* witness, that is, one whose node is not wiped.
+    /// Whether this replica is joining as a witness.
     pub(in crate::raft) fn joins_as_witness(&self) -> bool {
         let role = self.requested_member().map(|requested| requested.role);
-        role == Some(MemberRole::Witness) && self.must_join() && !self.group_has_other_incarnation()
+        role == Some(MemberRole::Witness) && self.must_join()
     }
 
     /// Sends a join request, and a barrier request if the replica still needs a barrier. The order depends on the kind of node:
@@ -175,22 +175,15 @@ impl Group {
     /// | Node | Order of the requests |
     /// |---|---|
     /// | New, with data | Both at once. |
-    /// | New witness | The barrier request first. `Join` follows when the barrier is durable. |
     /// | Wiped, with data | `Join` first. The barrier request follows when the group has removed the earlier incarnation. |
-    /// | Wiped witness | Both at once. |
-    ///
-    /// A wiped witness needs its barrier early, because it is a voter as soon as it is added again. It still sends `Join` without waiting
-    /// for the barrier, because a leader of an earlier release would never respond to its barrier request.
+    /// | Witness | The barrier request first. `Join` follows when the barrier is durable. |
     ///
     /// If this replica is the leader, the request can only be for a new address. The leader handles that request itself, and sends nothing.
     fn send_join_request(&mut self, member: Member) {
-        let wants_witness_role = member.role == MemberRole::Witness;
         let request = JoinRequest {
             node: self.node,
             incarnation: self.incarnation,
             member,
-            // A witness without a barrier does not vote, and this flag tells the leader so. A learner has no vote, and needs no such flag.
-            lacks_barrier: wants_witness_role && self.awaits_barrier(),
         };
         if matches!(self.role, Role::Leader(_)) {
             if let Err(reason) = self.append_join_change(&request) {
@@ -202,8 +195,7 @@ impl Group {
         let mut peers = self.configuration.all();
         peers.extend(self.lifecycle.contacts());
         peers.remove(&self.node);
-        let is_wiped = self.group_has_other_incarnation();
-        let may_request_barrier = wants_witness_role || !is_wiped;
+        let may_request_barrier = self.joins_as_witness() || !self.group_has_other_incarnation();
         if self.awaits_barrier() && may_request_barrier {
             self.request_barrier(peers.clone());
         }
@@ -211,11 +203,10 @@ impl Group {
             return;
         };
         let join = Message::Join(Box::new(request));
-        let is_new_witness = self.joins_as_witness();
-        if !is_new_witness {
+        if !self.joins_as_witness() {
             return self.send(to, join);
         }
-        // A new witness sends `Join` only when its barrier is on the disk. Otherwise the group could deadlock:
+        // A witness sends `Join` only when its barrier is on the disk. Otherwise the group could deadlock:
         // 1. The leader adds the witness, and from then on may need it for a quorum.
         // 2. The witness counts for no quorum until it has a barrier.
         // 3. The leader cannot issue a barrier without a quorum.
