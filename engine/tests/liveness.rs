@@ -59,7 +59,7 @@ fn propose_own_removal(group: &mut Group) -> ConfChange {
 #[test]
 fn a_leader_of_an_older_term_learns_the_current_one() {
     let responses = hear(&mut replica([Voter; 3]), 2, Term(1), HEARTBEAT);
-    assert_eq!(responses, [(Term(2), accepted(0))]);
+    assert_eq!(responses, [(Term(2), Message::StaleTerm)]);
 }
 
 #[test]

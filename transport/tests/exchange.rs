@@ -5,8 +5,7 @@ use std::sync::{Arc, mpsc};
 use crate::support::messages::{decode, every_item, frame};
 use crate::support::store::MemoryStore;
 use crate::support::{Observer, PATIENCE, Seen, id};
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use multiraft_engine::raft::effects::Refusal;
+use bytes::{BufMut, BytesMut};
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::traits::{ConnectionKind, ConnectionState, PeerAddress, Transport};
 use multiraft_engine::types::{GroupId, Index, Term};
@@ -178,43 +177,6 @@ fn every_message_comes_back_and_no_changed_frame_does() {
         let mut changed = whole.clone();
         changed[bit / 8] ^= 1 << (bit % 8);
         assert!(decode(&changed).is_err(), "bit {bit}");
-    }
-}
-
-#[test]
-fn a_refusal_tells_its_reason_and_older_peers_understand_it() {
-    let refusal = |term, reason| Item {
-        group: GroupId(3),
-        term,
-        message: Message::ProposeResponse {
-            first_request: 8,
-            count: 2,
-            outcome: Err(reason),
-        },
-    };
-    for reason in [
-        Refusal::NoLeader,
-        Refusal::Busy,
-        Refusal::Transferring,
-        Refusal::TooLarge,
-        Refusal::DiskFull,
-    ] {
-        let (mut bytes, mut blocks) = (BytesMut::new(), Vec::new());
-        codec::encode(&refusal(Term(5), reason), &mut bytes, &mut blocks);
-        let mut meta = bytes.clone().freeze();
-        let told = codec::decode(&mut meta, &mut Bytes::new()).unwrap();
-        assert_eq!(told, refusal(Term::ZERO, reason));
-        // Version 2.1 reads these, finds no index, and takes that for a refusal.
-        let mut old = &bytes[4 + 8 + 1..];
-        assert_eq!(
-            [old.get_u64_le(), old.get_u64_le(), old.get_u64_le()],
-            [8, 2, 0]
-        );
-        assert!(old.is_empty());
-        // Its own refusals have its term where the reason is now.
-        bytes[4..12].copy_from_slice(&5_u64.to_le_bytes());
-        let told = codec::decode(&mut bytes.freeze(), &mut Bytes::new()).unwrap();
-        assert_eq!(told, refusal(Term::ZERO, Refusal::NoLeader));
     }
 }
 

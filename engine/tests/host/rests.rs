@@ -7,9 +7,10 @@ use multiraft_engine::host::Host;
 use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::shard::ShardInput;
-use multiraft_engine::types::GroupId;
+use multiraft_engine::types::{GroupId, Index};
 
 use super::driven::{Driven, pass, resting_pair, talk};
+use super::requests::{follower, say};
 use super::support::{Disk, EVENT_PATIENCE, Machine, World, failed, id};
 use super::turns::leader_and_learner;
 use super::{COMMAND, from_leader, is_led};
@@ -188,15 +189,17 @@ async fn await_sent(world: &World, is_it: fn(&Envelope) -> bool) {
 async fn a_wake_up_call_passes_a_full_inbox() {
     let mut world = World::new();
     world.config.inbox_messages = 3;
-    let host = leader(&mut world).await;
-    let of_stranger = |message| Envelope {
-        from: id(9),
-        ..from_leader(GROUP, message)
-    };
-    let mut frame = vec![of_stranger(Message::HeartbeatResponse { read_round: 0 }); 3];
-    frame.push(of_stranger(Message::WakeUp));
+    let host = follower(&mut world).await;
+    let (commit, read_round, ticks) = (Index::ZERO, 0, u32::MAX);
+    say(&world, 2, 5, Message::Heartbeat { commit, read_round });
+    say(&world, 2, 5, Message::Quiesce { commit, ticks });
+    while !host.status(&[GROUP]).await[0].is_resting {
+        tokio::task::yield_now().await;
+    }
+    let mut frame = vec![from_leader(GROUP, Message::HeartbeatResponse { read_round }); 3];
+    frame.push(from_leader(GROUP, Message::WakeUp));
     world.network.observer().on_messages(frame);
-    await_sent(&world, |sent| sent.to == id(9)).await; // only the call has a response
+    await_sent(&world, |sent| sent.message == Message::WakeUp).await; // a woken follower wakes its leader
     assert_eq!(host.metrics().dropped_messages.get(), 3);
 }
 

@@ -69,7 +69,10 @@ fn every_other_length_is_noticed() {
         assert_refused(&whole[..length], &format!("cut at {length}"));
         let mut zeros = whole[..length].to_vec();
         zeros.resize(whole.len(), 0);
-        assert_refused(&zeros, &format!("zeros from {length} on"));
+        // The last checksum can end in a zero by itself.
+        if zeros != whole {
+            assert_refused(&zeros, &format!("zeros from {length} on"));
+        }
     }
     for more in [&[0][..], &[1; 9], &whole] {
         let longer = [&whole, more].concat();
@@ -255,18 +258,45 @@ proptest! {
     }
 }
 
-/// The format of version 1, byte by byte: what this program wrote once, it reads for ever.
+/// The chunks of the recorded files, which are the same in both versions.
+const CHUNKS: [&str; 3] = [
+    "0200000001640656271f20",
+    "01000000026dbcd8c361",
+    "0100000001ffe6cbea26",
+];
+
+fn from_hex(lines: &[&str]) -> Vec<u8> {
+    let hex = lines.concat();
+    let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
+    (0..hex.len()).step_by(2).map(byte).collect()
+}
+
 #[test]
-fn the_bytes_of_version_1_stay_as_they_are() {
-    let golden = [
+fn the_bytes_of_version_2_stay_as_they_are() {
+    let golden = ["4d52534e41500d0a02000000070000005a000000000000000a000000000000002d0000001892b369", "052d0000000000000002000100000001891301006e02000000018a1301006e0000000000000000000000000000", &CHUNKS.concat(), "1400000003d64c031c91000000000000000300000000000000ee58b7f5"]; // header, membership, chunks, trailer
+    let bytes = file_of(90, &parts(1, 2, &[("a", 1)]));
+    assert_eq!(bytes, from_hex(&golden));
+}
+
+/// A leader sends such a file as it is, but announces it in the present encoding.
+#[test]
+fn a_file_of_version_1_is_received_and_read() {
+    let file = from_hex(&[
         "4d52534e41500d0a01000000070000005a000000000000000a0000000000000022000000fade5400",
         "032d0000000000000002000100000001891301006e02000000018a1301006e000000",
-        "0200000001640656271f20",
-        "01000000026dbcd8c361",
-        "0100000001ffe6cbea26",
+        &CHUNKS.concat(),
         "140000000323dd67de8600000000000000030000000000000028a6e09e",
-    ]; // header, membership, chunks, trailer
-    let bytes = file_of(90, &parts(1, 2, &[("a", 1)]));
-    let hex: Vec<_> = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    assert_eq!(hex.concat(), golden.concat());
+    ]);
+    let disk = SimDisk::new();
+    receive(
+        &open(&disk).unwrap(),
+        &snapshot(90),
+        &file,
+        crc32fast::hash(&file),
+    )
+    .unwrap();
+    assert_eq!(
+        load(&open(&disk).unwrap(), GROUP, 90),
+        parts(1, 2, &[("a", 1)])
+    );
 }

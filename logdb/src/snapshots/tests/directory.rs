@@ -123,7 +123,7 @@ fn a_snapshot_of_a_newer_program_stops_the_start_and_is_left_alone() {
     let parts = parts(1, 10, &[]);
     save(&dir, GROUP, 1, &parts).unwrap();
     let mut bytes = disk.bytes("7-1.snap");
-    bytes[8] = 2;
+    bytes[8] = 3;
     let places = chunk_places(&bytes);
     let mut sum = crc32fast::Hasher::new();
     sum.update(&bytes[..36]);
@@ -132,7 +132,7 @@ fn a_snapshot_of_a_newer_program_stops_the_start_and_is_left_alone() {
     disk.set_bytes("7-1.snap", &bytes);
     let error = open(&disk).err().unwrap();
     assert!(
-        matches!(&error, Error::NewerSnapshot { name, found: 2, known: 1 } if name == "7-1.snap"),
+        matches!(&error, Error::NewerSnapshot { name, found: 3, known: 2 } if name == "7-1.snap"),
         "{error}"
     );
     assert_eq!(disk.bytes("7-1.snap"), bytes);

@@ -109,8 +109,8 @@ fn a_failed_sync_is_final_for_its_file() {
         for _ in 0..20 {
             failures += usize::from(out.write_all(&[1; 50]).is_err());
         }
-        // The third chunk is the one behind which it syncs.
-        assert_eq!(failures, 20 - 2, "nothing is written after it");
+        // The second chunk is the one behind which it syncs.
+        assert_eq!(failures, 20 - 1, "nothing is written after it");
         assert!(out.flush().is_err() && out.begin_file("a").is_err());
         Ok(()) // A machine that does not care.
     });

@@ -8,7 +8,7 @@ use multiraft_engine::raft::{Group, RoleName};
 use multiraft_engine::types::{Index, Term};
 
 use super::elections::Promise;
-use super::leadership::{Leadership, place};
+use super::leadership::place;
 use super::{Configuration, End, Judge, Node, Nodes, Rule, Situation, State, Verdict, View};
 
 /// An entry that some leader has committed.

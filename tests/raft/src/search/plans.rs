@@ -347,7 +347,10 @@ pub fn return_before_notices(leader: Node, member: Node) -> Vec<Move> {
     let heartbeat = Move::Take(Step::Tick(Nodes::of(leader), 1));
     let mut plan = vec![Move::Release, Move::Isolate(Nodes::of(member)), DRAIN];
     plan.extend([change(leader, Change::Remove(id)), DRAIN, heartbeat, DRAIN]);
-    plan.extend([Move::Isolate(Nodes::default()), Move::Delay("Removed")]);
+    plan.extend([
+        Move::Isolate(Nodes::default()),
+        Move::Delay("RemovalNotice"),
+    ]);
     plan.extend([at(member, Act::Timeout), DRAIN].repeat(2));
     plan.push(Move::Hold(member, Work::Applies));
     plan.extend([change(leader, Change::Learner(id)), DRAIN, heartbeat, DRAIN]);
