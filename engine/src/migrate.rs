@@ -38,6 +38,7 @@ use crate::raft::membership::{
     Digests, Founders, Member, Membership, MembershipError, take_incarnations, take_joint,
     take_map, take_member,
 };
+use crate::traits::PeerAddress;
 use crate::types::{Index, NodeId, Term};
 
 /// The bit that marks a witness, in the byte of the standing.
@@ -136,9 +137,12 @@ impl Notes {
     /// Returns the note whose host name has this prefix, without the prefix.
     fn member(&self, prefix: &str) -> Option<Member> {
         self.0.iter().find_map(|note| {
-            let mut member = note.clone();
-            member.address.host = note.address.host.strip_prefix(prefix)?.to_owned();
-            Some(member)
+            let host = note.address.host.strip_prefix(prefix)?.to_owned();
+            let address = PeerAddress {
+                host,
+                ..note.address
+            };
+            Some(Member { address, ..*note })
         })
     }
 

@@ -12,6 +12,7 @@ use multiraft::machine::{GroupId, Index, SnapshotOut, SnapshotView, Term};
 use multiraft::settings::{Config, LogOptions, ReadMode};
 use multiraft::{MemberRole, Node, NodeId, StartError};
 use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
+use multiraft_engine::raft::formats::Announcement;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -134,9 +135,14 @@ impl Draw {
             (change.incarnations).extend(self.list(|draw| (draw.node(), draw.u64())));
             change
                 .formats
-                .extend(self.list(|draw| (draw.node(), draw.u32())));
+                .extend(self.list(|draw| (draw.node(), draw.announcement())));
         }
         change
+    }
+
+    fn announcement(&mut self) -> Announcement {
+        let (format, founded_in) = (self.u32(), self.u32());
+        Announcement { format, founded_in }
     }
 
     /// Changes one setting.

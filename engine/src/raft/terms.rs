@@ -176,11 +176,12 @@ impl Group {
             }
             Message::BarrierRequest { nonce } => self.on_barrier_request(from, nonce),
             // Earlier steps have handled these messages. `StaleTerm` carries nothing but its term, so `check_term` was all that it needed.
+            // The last two concern the balance of the node's leaderships, which the shard keeps (`shard/leader_transfers.rs`).
             Message::HistoryRequest { .. }
             | Message::BarrierResponse { .. }
-            | Message::StaleTerm => {}
-            // These concern the balance of the node's leaderships, which the shard keeps (`shard/leader_transfers.rs`).
-            Message::LeadershipOffer | Message::WillingToLead => {}
+            | Message::StaleTerm
+            | Message::LeadershipOffer
+            | Message::WillingToLead => {}
             Message::Join(request) => self.on_join(from, *request),
             Message::JoinRefused(reason) => self.on_join_refused(reason),
             Message::PreVote(request) => self.on_pre_vote(from, term, request),

@@ -118,10 +118,10 @@ impl<P, R> Replica<P, R> {
             Message::TimeoutNow => turn.leader_balance.lock().on_transfer(self.group, from),
             // The sender is willing to lead again, so the unrequested leaderships that came from it may be offered.
             Message::LeadershipRequest | Message::WillingToLead => {
-                turn.leader_balance.lock().allow_offers_from(from)
+                turn.leader_balance.lock().allow_offers_from(from);
             }
             Message::LeadershipOffer if self.raft.leader() == Some(from) => {
-                self.on_leadership_offer(turn)
+                self.on_leadership_offer(turn);
             }
             _ => {}
         }

@@ -79,7 +79,7 @@ pub fn encode(item: &Item, meta: &mut BytesMut, blocks: &mut Vec<Bytes>) {
         } => put_propose_response(meta, *first_request, *count, *outcome),
         Message::ReadIndex { request } => put_kind(meta, kind::READ_INDEX, &[*request]),
         Message::ReadIndexResponse { request, index } => {
-            put_confirmed_index(meta, kind::READ_INDEX_RESPONSE, *request, *index)
+            put_confirmed_index(meta, kind::READ_INDEX_RESPONSE, *request, *index);
         }
         Message::LeadershipRequest => meta.put_u8(kind::LEADERSHIP_REQUEST),
         Message::LeadershipOffer => meta.put_u8(kind::LEADERSHIP_OFFER),
@@ -87,7 +87,7 @@ pub fn encode(item: &Item, meta: &mut BytesMut, blocks: &mut Vec<Bytes>) {
         Message::WakeUp => meta.put_u8(kind::WAKE_UP),
         Message::BarrierRequest { nonce } => put_kind(meta, kind::BARRIER_REQUEST, &[*nonce]),
         Message::BarrierResponse { nonce, index } => {
-            put_confirmed_index(meta, kind::BARRIER_RESPONSE, *nonce, *index)
+            put_confirmed_index(meta, kind::BARRIER_RESPONSE, *nonce, *index);
         }
         Message::Join(request) => put_join(meta, request),
         Message::JoinRefused(reason) => {
@@ -135,7 +135,7 @@ fn put_append_response(meta: &mut BytesMut, response: AppendResponse) {
         AppendResponse::Accepted { last } => put_kind(meta, kind::APPEND_ACCEPTED, &[last.0]),
         AppendResponse::NoRoom { last } => put_kind(meta, kind::APPEND_NO_SPACE, &[last.0]),
         AppendResponse::StateMissing { from } => {
-            put_kind(meta, kind::APPEND_STATE_MISSING, &[from.0])
+            put_kind(meta, kind::APPEND_STATE_MISSING, &[from.0]);
         }
         AppendResponse::Rejected {
             prev,

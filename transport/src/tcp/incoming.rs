@@ -82,7 +82,7 @@ impl Shared {
             Purpose::Messages(address) => {
                 self.links
                     .serve(node, Reached::Told(address), (stream, peer))
-                    .await?
+                    .await?;
             }
             Purpose::Snapshots => self.snapshots.receive(stream, node_and_incarnation).await,
             Purpose::Inquiry => self.inquiries.serve(common, node, stream).await?,
@@ -90,7 +90,7 @@ impl Shared {
             Purpose::Discovery(address) => {
                 self.visits
                     .serve(common, node_and_incarnation, &address, stream)
-                    .await?
+                    .await?;
             }
             Purpose::Standby => standby::on_offer(common, node, stream).await?,
             // The peer only tells this node the address at which it can be dialled.

@@ -40,7 +40,7 @@ impl Membership {
         out.put_u32_le(self.formats.group_format);
         out.put_u32_le(self.formats.founded_in);
         put_map(&mut out, &self.formats.known, |out, &format| {
-            out.put_u32_le(format)
+            out.put_u32_le(format);
         });
         put_option(&mut out, self.founders.digests, |out, digests| {
             out.put_u32_le(digests.roles);
@@ -117,7 +117,7 @@ pub(crate) fn take_member(bytes: &mut &[u8]) -> Result<Member, MembershipError> 
 
 pub(crate) fn put_incarnations(out: &mut BytesMut, incarnations: &BTreeMap<NodeId, u64>) {
     put_map(out, incarnations, |out, &incarnation| {
-        out.put_u64_le(incarnation)
+        out.put_u64_le(incarnation);
     });
 }
 

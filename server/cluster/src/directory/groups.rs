@@ -26,6 +26,7 @@ use multiraft_proto::cluster::{
 use multiraft_server_client::refusal::Advice;
 use tonic::Status;
 
+use super::authorities::update_authorities;
 use super::fences::Fencing;
 use super::replacement::keep_ordinary;
 use super::{Directory, voters_or_default};
@@ -334,7 +335,7 @@ impl Directory {
         // An empty value removes the label.
         new.labels.retain(|_, value| !value.is_empty());
         // Authorities are the CAs of the group's client certificates.
-        self.update_authorities(&mut new, request.authority.as_ref())?;
+        update_authorities(&mut new, request.authority.as_ref())?;
         self.update_pinning(&mut new, request)?;
         self.update_placement(&mut new, request)?;
         self.validate_group(Some(old), &new)?;

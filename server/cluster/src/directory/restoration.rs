@@ -19,6 +19,7 @@ use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::{GroupRecord, RestoreGroupRequest};
 use tonic::Status;
 
+use super::authorities::update_authorities;
 use super::replacement::{is_import, refuse, with_tenant_of};
 use super::{Directory, voters_or_default};
 use crate::internal::tenant_of;
@@ -73,7 +74,7 @@ impl Directory {
         }
         let former = self.former_group(&wanted)?;
         if let Some(former) = former {
-            self.keep_revocations(&mut wanted, former)?;
+            Self::keep_revocations(&mut wanted, former)?;
         }
         let warning = self
             .clear_port_if_taken(&mut wanted)
@@ -115,11 +116,7 @@ impl Directory {
 
     /// Carries over the credential revocations from the tenant's former record. Credentials may have been revoked after the backup
     /// was taken, and a restore must not make them valid again.
-    fn keep_revocations(
-        &self,
-        wanted: &mut GroupRecord,
-        former: &GroupRecord,
-    ) -> Result<(), Status> {
+    fn keep_revocations(wanted: &mut GroupRecord, former: &GroupRecord) -> Result<(), Status> {
         if former.state() == State::Deleted {
             // A deleted group keeps its data until it is *purged*. Until then, its record has the whole policy (the tenant's settings)
             // and the tenant's certificate authorities (CAs).
@@ -136,7 +133,7 @@ impl Directory {
                 .oldest_credential_generation
                 .max(former_policy.oldest_credential_generation);
             // This removes the CAs that the merged policy revokes.
-            self.update_authorities(wanted, None)?;
+            update_authorities(wanted, None)?;
         }
         Ok(())
     }

@@ -71,7 +71,6 @@ fn a_name_is_used_again_and_an_id_is_not() {
         group: "orders".to_owned(),
         is_immediate: true,
         is_forced: true, // no replica runs that could log the fence
-        ..DeleteGroupRequest::default()
     };
     let change = directory.delete_group(&request).unwrap();
     write(&mut directory, change);

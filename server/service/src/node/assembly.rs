@@ -17,6 +17,7 @@ use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_logdb::{Disk, LogDb};
 use multiraft_transport::TcpTransport;
+use prometheus_client::registry::Registry;
 use tokio::sync::oneshot;
 use tonic_health::ServingStatus;
 
@@ -127,16 +128,7 @@ impl Node {
         set_limits(&parts, config);
         // `operations` implements the administrative calls. Its `agent` is this node's client of the directory.
         let operations = Operations::new(parts.clone(), bucket);
-        // The data of the metrics pages, which both the metrics port and the API port serve.
-        let page = Arc::new(Metrics {
-            cluster: ClusterMetrics::new(operations.clone()),
-            registry: series::registry(&parts, &snapshots, &*disk),
-            calls: Arc::default(),
-            probes: Probes::default(),
-            node: parts.clone(),
-            cached_series: None.into(),
-            serves_api: false.into(),
-        });
+        let page = metrics_page(&operations, series::registry(&parts, &snapshots, &*disk));
         let metrics = listeners::serve_metrics(config, &page).await?;
         let (stop, stopped) = oneshot::channel();
         let (health, health_service) = tonic_health::server::health_reporter();
@@ -177,6 +169,19 @@ impl Node {
             shipping,
         })
     }
+}
+
+/// Returns the data of the metrics pages, which both the metrics port and the API port serve.
+fn metrics_page(operations: &Arc<Operations>, registry: Registry) -> Arc<Metrics> {
+    Arc::new(Metrics {
+        cluster: ClusterMetrics::new(operations.clone()),
+        registry,
+        calls: Arc::default(),
+        probes: Probes::default(),
+        node: operations.node.clone(),
+        cached_series: None.into(),
+        serves_api: false.into(),
+    })
 }
 
 fn log_ready(about: &NodeInfo) {

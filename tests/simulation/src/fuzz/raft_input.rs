@@ -463,6 +463,21 @@ fn index_or_none(input: &mut Unstructured<'_>) -> Result<Option<Index>> {
     })
 }
 
+fn join_request(input: &mut Unstructured<'_>) -> Result<JoinRequest> {
+    Ok(JoinRequest {
+        node: node(input)?,
+        incarnation: number(input)?,
+        member: Member {
+            role: [MemberRole::Voter, MemberRole::Learner, MemberRole::Witness]
+                [input.int_in_range(0..=2)?],
+            address: PeerAddress {
+                host: String::new(),
+                port: input.arbitrary()?,
+            },
+        },
+    })
+}
+
 fn report(input: &mut Unstructured<'_>) -> Result<Report> {
     Ok(Report {
         membership: Arc::new(Membership {
@@ -574,18 +589,7 @@ fn message(input: &mut Unstructured<'_>) -> Result<Message> {
             nonce: number(input)?,
             index: index_or_none(input)?,
         },
-        23 => Message::Join(Box::new(JoinRequest {
-            node: node(input)?,
-            incarnation: number(input)?,
-            member: Member {
-                role: [MemberRole::Voter, MemberRole::Learner, MemberRole::Witness]
-                    [input.int_in_range(0..=2)?],
-                address: PeerAddress {
-                    host: String::new(),
-                    port: input.arbitrary()?,
-                },
-            },
-        })),
+        23 => Message::Join(Box::new(join_request(input)?)),
         24 => Message::JoinRefused(JoinRefusal::OtherRole),
         25 => Message::AppendEntriesResponse(AppendResponse::NoRoom {
             last: Index(number(input)?),
