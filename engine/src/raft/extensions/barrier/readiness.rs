@@ -25,10 +25,15 @@ impl Group {
     ///
     /// - The leader itself.
     /// - A peer that has stored the configuration change that made it a member.
-    /// - A witness that has asked to join, if `configuration` adds no other voter. A witness asks only once it has stored its barrier.
+    /// - A witness that has asked to join, if `configuration` adds no other voter and no present voter is joining. A witness asks only
+    ///   once it has stored its barrier.
     ///
     /// That join request may be stale: the witness's node may have replaced its replica since, and the new replica has no barrier. The
-    /// existing voters must then be enough to issue one, which is why the last case allows only one new voter.
+    /// present voters must then be enough to issue one, which explains the two conditions. Otherwise:
+    ///
+    /// 1. The leader of {A, B, C} adds the witness W while C is joining.
+    /// 2. W's replica is replaced. C restarts, and forgets its barrier.
+    /// 3. A and B are no quorum of the four, so neither C nor W gets a barrier.
     fn is_known_ready_to_vote(&self, voter: NodeId, configuration: &Configuration) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -43,9 +48,17 @@ impl Group {
         let is_witness = configuration.witnesses.contains(&voter);
         let progress = leader.peers.get(&voter);
         let has_asked_to_join = leader.join_rounds.contains_key(&voter);
+        let is_joining =
+            |peer: &Progress| peer.state_missing.is_some() && !peer.holds_own_addition();
+        let has_joining_voter = || {
+            leader
+                .peers
+                .iter()
+                .any(|(&id, peer)| self.configuration.votes(id) && is_joining(peer))
+        };
         voter == self.node
             || progress.is_some_and(Progress::holds_own_addition)
-            || (is_witness && is_only_added_voter && has_asked_to_join)
+            || (is_witness && is_only_added_voter && has_asked_to_join && !has_joining_voter())
     }
 
     /// Whether each new voter can get its barrier, both while the change to `next` is pending and afterwards.
