@@ -189,15 +189,15 @@ async fn await_sent(world: &World, is_it: fn(&Envelope) -> bool) {
 async fn a_wake_up_call_passes_a_full_inbox() {
     let mut world = World::new();
     world.config.inbox_messages = 3;
-    let host = follower(&mut world).await;
+    let (host, group) = (follower(&mut world).await, super::GROUP);
     let (commit, read_round, ticks) = (Index::ZERO, 0, u32::MAX);
     say(&world, 2, 5, Message::Heartbeat { commit, read_round });
     say(&world, 2, 5, Message::Quiesce { commit, ticks });
-    while !host.status(&[GROUP]).await[0].is_resting {
+    while !host.status(&[group]).await[0].is_resting {
         tokio::task::yield_now().await;
     }
-    let mut frame = vec![from_leader(GROUP, Message::HeartbeatResponse { read_round }); 3];
-    frame.push(from_leader(GROUP, Message::WakeUp));
+    let mut frame = vec![from_leader(group, Message::HeartbeatResponse { read_round }); 3];
+    frame.push(from_leader(group, Message::WakeUp));
     world.network.observer().on_messages(frame);
     await_sent(&world, |sent| sent.message == Message::WakeUp).await; // a woken follower wakes its leader
     assert_eq!(host.metrics().dropped_messages.get(), 3);
