@@ -108,7 +108,7 @@ deliver 2 3 RequestVote
 deliver 3 2 RequestVoteResponse
 read 2
 deliver 1 3 AppendEntries
-deliver 3 1 AppendEntriesResponse
+deliver 3 1 StaleTerm
 timeout 1
 deliver 1 3 RequestVote
 deliver 3 1 RequestVoteResponse
