@@ -60,7 +60,7 @@ impl Message {
 
     /// Returns the size of the message's variable parts: commands, entries, members and marks. The limits of message queues count this size.
     pub fn payload_bytes(&self) -> usize {
-        /// The size that is counted for each record about a member, such as its address. A host name is counted in addition.
+        /// The size that is counted for each small record, such as a member's address. A host name is counted in addition.
         const RECORD_BYTES: usize = 64;
         let address_bytes = |address: &PeerAddress| RECORD_BYTES + address.host.len();
         let membership_bytes = |membership: &Membership| {
@@ -74,11 +74,10 @@ impl Message {
             Self::RemovalNotice(report)
             | Self::CommitNotice(report)
             | Self::HistoryResponse(report) => {
-                let marks = report
-                    .history
-                    .as_ref()
-                    .map_or(0, |summary| summary.lineage.marks.len());
-                membership_bytes(&report.membership) + marks * size_of::<Mark>()
+                let summary_bytes = report.history.as_ref().map_or(0, |summary| {
+                    RECORD_BYTES + summary.lineage.marks.len() * size_of::<Mark>()
+                });
+                membership_bytes(&report.membership) + summary_bytes
             }
             Self::Join(request) => address_bytes(&request.member.address),
             Self::ProposeConfChange { change, .. } => {
