@@ -221,7 +221,10 @@ impl Operations {
             }
         };
         let import = self.import_from(group, membership, ImportOptions::default(), feed);
-        import.await.map(drop)
+        if import.await?.lacks_hash {
+            tracing::warn!(path = %path.display(), "the snapshot has no hash, so damaged values in it are not detected");
+        }
+        Ok(())
     }
 
     /// Imports a group. `feed` sends the parts of the file, and then `None`.

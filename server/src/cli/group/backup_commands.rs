@@ -175,6 +175,12 @@ pub(super) async fn upload(
         }
     };
     let response = importer.import(group_id, options, send).await?;
+    if response.lacks_hash {
+        print_note(
+            "warning: the snapshot has no hash, so damaged values in it are not detected. Only a file from an etcd's data \
+             directory lacks one: any other is cut short or padded",
+        );
+    }
     warn_of_oversized(&response);
     Ok(response)
 }

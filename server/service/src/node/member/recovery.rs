@@ -18,7 +18,7 @@ use sha2::{Digest, Sha256};
 use tonic::Status;
 
 use crate::config::EtcdMember;
-use crate::groups::{Backend, convert};
+use crate::groups::{Backend, convert, snapshot_file};
 use crate::node::Node;
 
 const RETRY_PERIOD: Duration = Duration::from_millis(50);
@@ -29,7 +29,8 @@ struct Database(PathBuf);
 impl SnapshotView for Database {
     fn write_to(&mut self, out: &mut dyn SnapshotOut) -> io::Result<()> {
         let file = File::open(&self.0)?;
-        let bytes = file.metadata()?.len();
+        // `etcdutl` removes the hash. A snapshot file that was copied into place still has it.
+        let bytes = snapshot_file::verify(&file)?;
         // All members must start with the same state. The key that signs auth tokens is therefore a placeholder, which a log entry
         // replaces later.
         backup::restore((file, bytes), BLANK_TOKEN_KEY, out).map(drop)

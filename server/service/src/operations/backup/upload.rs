@@ -18,15 +18,13 @@ use sha2::{Digest, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use super::TransferPermits;
+use crate::groups::snapshot_file::{self, HASH_BYTES, damaged};
 
 /// The size limit for one part of an upload. Each request of the client carries one part.
 const MAX_PART_BYTES: usize = 1 << 20;
 /// The spooled file is synced in steps of this size, although it need not survive a crash. Without these syncs, the kernel would
 /// flush gigabytes of dirty pages at once. The Raft log's syncs would wait behind them, and all groups of the node would stall.
 const SYNC_BYTES: u64 = 16 << 20;
-const HASH_BYTES: usize = 32;
-/// The length of an etcd database is a multiple of this size. As in etcd, a file with 32 further bytes ends with a hash.
-const SECTOR_BYTES: u64 = 512;
 /// The maximum number of oversized keys (whose values are too large for a put) that the response to an import lists.
 const MAX_LISTED_KEYS: usize = 10;
 
@@ -54,6 +52,7 @@ impl SnapshotView for Upload {
     fn write_to(&mut self, out: &mut dyn SnapshotOut) -> io::Result<()> {
         let spool = self.receive()?;
         let response_sender = self.response_sender.take().expect("a view is written once");
+        let lacks_hash = spool.lacks_hash()?;
         let (imported, backup) = spool.import(
             self.bump,
             &mut Cancellable {
@@ -72,6 +71,7 @@ impl SnapshotView for Upload {
             oversized_count: imported.oversized.len() as u64,
             oversized_keys: listed.map(|key| key.to_vec()).collect(),
             is_full: reaches_quota,
+            lacks_hash,
         };
         response_sender.send(response).map_err(|_| client_left())
     }
@@ -83,7 +83,7 @@ impl Upload {
         let mut spool = SpoolFile::new(tempfile::tempfile_in(&self.dir)?);
         while let Some(data) = self.next_part()? {
             if data.len() > MAX_PART_BYTES {
-                return Err(invalid("a part of more than 1 MiB"));
+                return Err(damaged("a part of more than 1 MiB"));
             }
             // On a nearly full disk, the upload is refused at the same point as clients' puts.
             self.claim.extend(Priority::Puts, data.len() as u64)?;
@@ -95,7 +95,7 @@ impl Upload {
 
     fn next_part(&mut self) -> io::Result<Option<Vec<u8>>> {
         let part = self.parts.blocking_recv();
-        part.ok_or_else(|| invalid("it did not come whole"))
+        part.ok_or_else(|| damaged("it did not come whole"))
     }
 
     /// Returns whether the data reaches the quota. That is an error unless `may_exceed_quota` is set, because the new group would refuse
@@ -186,13 +186,21 @@ impl SpoolFile {
         Ok(())
     }
 
+    fn is_mrbackup(&self) -> bool {
+        let mut magic = [0; migrate::MAGIC.len()];
+        self.file.read_exact_at(&mut magic, 0).is_ok() && magic == migrate::MAGIC
+    }
+
+    /// Returns whether the whole upload is a bare database. Fails for a length that no etcd snapshot has.
+    fn lacks_hash(&self) -> io::Result<bool> {
+        Ok(!self.is_mrbackup() && !snapshot_file::has_hash(self.bytes + self.tail.len() as u64)?)
+    }
+
     /// Writes the new group's snapshot from the file, which is an etcd snapshot or an `MRBACKUP` file.
     ///
     /// Returns a summary of the imported state, and the file's size, hash and revision.
     fn import(mut self, bump: Bump, out: &mut dyn SnapshotOut) -> io::Result<(Imported, Backup)> {
-        let mut magic = [0; migrate::MAGIC.len()];
-        let is_mrbackup = self.file.read_exact_at(&mut magic, 0).is_ok() && magic == migrate::MAGIC;
-        let (imported, bytes, sha256) = if is_mrbackup {
+        let (imported, bytes, sha256) = if self.is_mrbackup() {
             self.flush_tail(self.tail.len())?;
             self.file.rewind()?;
             let (imported, checksum) = migrate::import(BufReader::new(self.file), bump, out)?;
@@ -218,22 +226,16 @@ impl SpoolFile {
 
     /// Completes an etcd snapshot, and verifies its hash if it has one. Returns the file, its length and its hash.
     fn finish_etcd_snapshot(mut self) -> io::Result<(File, u64, Vec<u8>)> {
-        let has_hash = self.bytes.is_multiple_of(SECTOR_BYTES) && self.tail.len() == HASH_BYTES;
+        let has_hash = !self.lacks_hash()?;
         if !has_hash {
             self.flush_tail(self.tail.len())?;
         }
         let sha256 = self.hasher.finalize().to_vec();
         if has_hash && sha256 != self.tail {
-            return Err(invalid("its hash is not right"));
+            return Err(damaged("its hash is not right"));
         }
         Ok((self.file, self.bytes, sha256))
     }
-}
-
-/// Returns the error for a damaged or truncated upload.
-fn invalid(what: &str) -> io::Error {
-    let text = format!("the snapshot is damaged or cut short: {what}");
-    io::Error::new(ErrorKind::InvalidData, text)
 }
 
 #[cfg(test)]
