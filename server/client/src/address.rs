@@ -46,6 +46,14 @@ pub fn parse_host(text: &str) -> Result<(String, Option<u16>), String> {
     Ok((host, port.transpose()?))
 }
 
+/// Whether an address or a URL has a user, as `http://ann:secret@host:1` does. An error about it must not quote it.
+///
+/// Any `@` counts, because a password with an unescaped `/` would otherwise pass for a host and a path.
+#[doc(hidden)]
+pub fn has_user(address: &str) -> bool {
+    address.contains('@')
+}
+
 /// Returns the `HOST:PORT` of an HTTP URL. Text that is not a URL is only trimmed.
 fn without_scheme(text: &str) -> Result<&str, String> {
     let text = text.trim();

@@ -25,6 +25,7 @@ use tonic::service::interceptor::{InterceptedService, Interceptor};
 use tonic::transport::{Endpoint, Uri};
 use tonic::{Code, Request, Response, Status, Streaming, TimeoutExpired};
 
+use crate::address::has_user;
 use crate::cluster::find_replica_via;
 use crate::text::escape;
 use crate::tls::ClientTls;
@@ -92,6 +93,12 @@ pub struct Client {
 impl Client {
     /// Connects to the node at `endpoint`.
     pub async fn connect(endpoint: &str, options: &Options) -> Result<Self, Error> {
+        if has_user(endpoint) {
+            return Err(Error::Usage {
+                message: "--endpoint has a user in its URL: write HOST:PORT, and give credentials with their own flags"
+                    .to_owned(),
+            });
+        }
         let usage_error = || Error::Usage {
             message: format!("--endpoint {endpoint}: write HOST:PORT, as in 127.0.0.1:8080"),
         };

@@ -25,6 +25,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{Parts, data_part, refused};
+use crate::address::has_user;
 use crate::etcd_error::EtcdError;
 use crate::tls::ClientTls;
 use crate::{Error, dial};
@@ -80,6 +81,10 @@ impl Source {
         let tls = tls.or_native_roots();
         let mut members = Vec::new();
         for name in urls {
+            if has_user(name) {
+                let message = "--from has a user in its URL: give it with --from-user";
+                return Err(usage(message.to_owned()));
+            }
             let url = if name.contains("://") {
                 name.clone()
             } else {

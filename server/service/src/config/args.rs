@@ -165,8 +165,8 @@ pub(super) struct ServeArgs {
     pub slow_request: Duration,
     /// The OpenTelemetry collector for traces of slow requests.
     ///
-    /// The node sends the traces with OTLP over gRPC. An example is `http://localhost:4317`.
-    #[arg(long, env = "MULTIRAFT_OTLP_ENDPOINT", value_name = "URL", value_parser = parse_url,
+    /// The node sends the traces with OTLP over gRPC. An example is `http://localhost:4317`. A URL with a user is rejected.
+    #[arg(long, env = "MULTIRAFT_OTLP_ENDPOINT", value_name = "URL", value_parser = parse_url, hide_env_values = true,
         help_heading = heading::MONITORING)]
     pub otlp_endpoint: Option<String>,
     /// The interval between consistency checks of a group's replicas.

@@ -35,6 +35,7 @@ use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_kv::check::{MAX_REQUEST_BYTES, MAX_TXN_OPS};
 use multiraft_logdb::{Compression, DEFAULT_SPARES, Options};
 use multiraft_server_client::GroupRef;
+use multiraft_server_client::address::has_user;
 use multiraft_transport::{CertificateFiles, SnapshotLimits};
 
 use self::args::ServeArgs;
@@ -315,6 +316,9 @@ pub enum ConfigError {
         scheme: &'static str,
         problem: &'static str,
     },
+    /// The message does not quote the URL, which may have a password.
+    #[error("{flag} has a user in its URL, which the node would show and never send: leave it out")]
+    UrlWithUser { flag: &'static str },
     #[error("{flag} is empty: give a value, or leave it out")]
     Empty { flag: &'static str },
     #[error("{first} and {second} are both port {port}: give each a port of its own")]
@@ -578,6 +582,11 @@ impl Config {
             if is_empty {
                 return Err(ConfigError::Empty { flag });
             }
+        }
+        if self.otlp_endpoint.as_deref().is_some_and(has_user) {
+            return Err(ConfigError::UrlWithUser {
+                flag: "--otlp-endpoint",
+            });
         }
         if let Some(role) = self.roles.get("") {
             return Err(ConfigError::Empty { flag: role.flag() });
