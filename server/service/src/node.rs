@@ -91,7 +91,7 @@ impl Node {
     /// Applies the settings that can change while the node runs. It applies all of them, or none.
     pub fn reload(&self, config: &Config) -> Result<(), NodeError> {
         match (self.parts.gate.backend().access(), Access::load(config)?) {
-            (Some(access), Some(new)) if access.borrow().needs_identity == new.needs_identity => {
+            (Some(access), Some(new)) if access.borrow().has_authority == new.has_authority => {
                 access.send_replace(Arc::new(new));
             }
             (None, None) => {}

@@ -28,10 +28,10 @@ const MIN_TOKEN_BYTES: usize = 24;
 /// The current access rules. A reload of the configuration replaces them.
 pub type SharedAccess = watch::Sender<Arc<Access>>;
 
-/// The node's access rules: the known client names, and the rights of each.
+/// The node's access rules: the known client names, and the rights of each. With such rules, every call needs a certificate or a token.
 pub struct Access {
-    /// Whether every call needs a certificate or a token. If false, only the calls that require a role need one.
-    pub needs_identity: bool,
+    /// Whether the node has a client CA. Its listeners depend on that, so a reload cannot change it.
+    pub has_authority: bool,
     /// The role on this node of each client name.
     roles: Roles,
     /// The names that may access the keys of all groups. `*` stands for every certificate that has no role.
@@ -44,13 +44,13 @@ pub struct Access {
 impl Access {
     /// Loads the rules. Returns `None` if the node has neither a client CA nor tokens, so that every client has all rights.
     pub fn load(config: &Config) -> Result<Option<Self>, CertificateError> {
-        let needs_identity = config
+        let has_authority = config
             .tls
             .as_ref()
             .is_some_and(|tls| tls.authority.is_some());
         let tokens = config.token_file.as_deref().map(read_tokens).transpose()?;
-        Ok((needs_identity || tokens.is_some()).then(|| Self {
-            needs_identity,
+        Ok((has_authority || tokens.is_some()).then(|| Self {
+            has_authority,
             roles: config.roles.clone(),
             clients: config.clients.clone(),
             tokens: tokens.unwrap_or_default(),

@@ -14,7 +14,7 @@ use super::certificate::{ClientCertificate, ClientNames};
 use super::{Access, SharedAccess, token_hash, unidentified_error};
 use crate::methods::is_grpc;
 
-/// How long a connection may stay unidentified if every call needs an identity.
+/// How long a connection may stay unidentified on a node with access rules.
 const ANONYMOUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The credentials that the client of one connection has presented.
@@ -37,7 +37,7 @@ impl Principal {
 
     /// Attaches the client's identity to a request: the client name that belongs to its bearer token, or else the connection's certificate.
     ///
-    /// An unknown token stays in the request, because it may belong to a group's etcd `Auth`. If an identity is required, an
+    /// An unknown token stays in the request, because it may belong to a group's etcd `Auth`. If the node has access rules, an
     /// anonymous gRPC call is refused here, before its message is read.
     pub fn identify<B>(&self, request: &mut Request<B>) -> Result<(), Status> {
         let Some(access) = self.access.as_ref().map(SharedAccess::borrow) else {
@@ -56,7 +56,7 @@ impl Principal {
         }
         match token_identity.or(self.certificate.as_ref()) {
             Some(identity) => drop(request.extensions_mut().insert(identity.clone())),
-            None if access.needs_identity && is_grpc(request) => return Err(unidentified_error()),
+            None if is_grpc(request) => return Err(unidentified_error()),
             // The request stays anonymous. Its handler decides whether that suffices.
             None => {}
         }
@@ -76,11 +76,7 @@ impl Principal {
                 return std::future::pending().await;
             };
             loop {
-                let is_anonymous = || {
-                    old.needs_identity
-                        && self.certificate.is_none()
-                        && self.token_hashes.lock().is_empty()
-                };
+                let is_anonymous = || self.certificate.is_none() && self.token_hashes.lock().is_empty();
                 tokio::select! {
                     // New rules are compared with the old ones below.
                     _ = reloads.changed() => {}

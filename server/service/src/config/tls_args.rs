@@ -58,9 +58,8 @@ pub(super) struct TlsArgs {
     pub client_crl_file: Option<PathBuf>,
     /// A file of bearer tokens, with NAME TOKEN on each line.
     ///
-    /// A client that sends `authorization: Bearer TOKEN` is authenticated as NAME, as with a certificate. Without
-    /// --trusted-ca-file, tokens protect only the node's administration, and any client can access keys. SIGHUP
-    /// reloads the file.
+    /// A client that sends `authorization: Bearer TOKEN` is authenticated as NAME, as with a certificate. Every
+    /// client then needs a token or a certificate, also for keys. SIGHUP reloads the file.
     #[arg(long, env = "MULTIRAFT_TOKEN_FILE", value_name = "FILE",
         help_heading = heading::ACCESS)]
     pub token_file: Option<PathBuf>,

@@ -240,18 +240,13 @@ impl<B: Backend> Gate<B> {
 
     /// Returns the names that identify a client: those in its certificate, or the name of its access token.
     ///
-    /// For an anonymous client, the call fails if the node requires an identity, and otherwise returns `None`.
+    /// For an anonymous client, the call fails if the node has access rules, and otherwise returns `None`.
     fn client_names<'a>(
         &self,
         extensions: &'a Extensions,
     ) -> Result<Option<&'a ClientNames>, Status> {
         let names = ClientNames::of(extensions)?;
-        if names.is_none()
-            && self
-                .backend
-                .access()
-                .is_some_and(|access| access.borrow().needs_identity)
-        {
+        if names.is_none() && self.backend.access().is_some() {
             return Err(unidentified_error());
         }
         Ok(names)
