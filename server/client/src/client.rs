@@ -366,6 +366,11 @@ impl Client {
             let group = group.to_string().parse().expect("a name is plain text");
             request.metadata_mut().insert(GROUP_METADATA, group);
         }
+        self.as_user(request)
+    }
+
+    /// Adds the token from [`Self::log_in`] to a request, if there is one.
+    pub(crate) fn as_user<T>(&self, mut request: Request<T>) -> Request<T> {
         if let Some(token) = &self.etcd_token {
             request.metadata_mut().insert("token", token.clone());
         }

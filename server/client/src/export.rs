@@ -6,17 +6,26 @@ use multiraft_proto::admin::{Backup, ExportRequest};
 use multiraft_proto::etcdserverpb::SnapshotResponse;
 use tokio::fs::File;
 use tokio::io::{AsyncWriteExt, BufWriter};
-use tonic::{Request, Status, Streaming};
+use tonic::{Code, Request, Status, Streaming};
 
 use crate::{Client, Error, Failover, GroupRef, Options, Warning};
 
 /// The metadata key that a response carries if the replica has etcd's alarm CORRUPT.
 pub const CORRUPT: &str = "multiraft-corrupt";
-/// The metadata key for a replica whose state no quorum has confirmed. In a request, it means that the client accepts such a state.
-/// In a response, it means that the exported state is unconfirmed.
+/// The metadata key for a replica whose state no quorum has confirmed. In a request, it means that the client accepts such a state,
+/// or a corrupt one. In a response, it means that the exported state is unconfirmed.
 pub const UNCONFIRMED: &str = "multiraft-unconfirmed";
 /// The length of the SHA-256 checksum with which a snapshot ends.
 const HASH_BYTES: usize = 32;
+
+/// What is exported.
+pub struct Export<'a> {
+    pub group: &'a GroupRef,
+    /// The name and the password of one of the group's users. They are sent only to a node that refuses the export without them.
+    pub user: Option<&'a (String, String)>,
+    /// Whether the state of a corrupt or leaderless replica is accepted.
+    pub allows_stale: bool,
+}
 
 /// A failed export. Another endpoint may succeed after a failed call, but not after a failure of the local file.
 #[derive(Debug, thiserror::Error)]
@@ -32,15 +41,22 @@ pub enum ExportError {
 /// `create` returns a new file for each attempt, and a guard value for its cleanup. The guard of a failed attempt is dropped, and
 /// that of the successful attempt is returned.
 pub async fn export<G>(
-    group: &GroupRef,
+    export: &Export<'_>,
     options: &Options,
     create: impl Fn() -> io::Result<(File, G)>,
 ) -> Result<(Backup, G), ExportError> {
     let mut failover = Failover::new(options);
     loop {
-        let (client, group_id) = failover.connect_to_replica(group).await?;
+        let (mut client, group_id) = failover.connect_to_replica(export.group).await?;
         let attempt = async {
-            let parts = start_stream(&client, group_id, options).await?;
+            let started = start_stream(&client, group_id, export, options).await;
+            let parts = match (started, export.user) {
+                (Err(error), Some(user)) if error.code() == Some(Code::PermissionDenied) => {
+                    client.log_in(&group_id.into(), user.clone()).await?;
+                    start_stream(&client, group_id, export, options).await?
+                }
+                (started, _) => started?,
+            };
             let (file, guard) = create()?;
             Ok((write_to_file(&client, parts, file).await?, guard))
         };
@@ -51,14 +67,17 @@ pub async fn export<G>(
     }
 }
 
-/// Starts the export stream. A corrupt or leaderless replica is accepted only if its node is the only endpoint.
+/// Starts the export stream. A corrupt or leaderless replica is accepted only on request, and if its node is the only endpoint.
 async fn start_stream(
     client: &Client,
     group_id: u32,
+    export: &Export<'_>,
     options: &Options,
 ) -> Result<Streaming<SnapshotResponse>, Error> {
-    let mut request = Request::new(ExportRequest { group_id });
-    request.metadata_mut().insert(UNCONFIRMED, 1.into());
+    let mut request = client.as_user(Request::new(ExportRequest { group_id }));
+    if export.allows_stale {
+        request.metadata_mut().insert(UNCONFIRMED, 1.into());
+    }
     // Each caveat is a metadata key and its warning. Only the caveats whose key is in the response are kept.
     let mut caveats = vec![
         (
@@ -70,12 +89,12 @@ async fn start_stream(
             "this replica has no leader, and may lack acknowledged writes",
         ),
     ];
-    let export = async {
+    let call = async {
         let response = client.admin().export(request).await?;
         caveats.retain(|(metadata_key, _)| response.metadata().contains_key(*metadata_key));
         Ok(response)
     };
-    let parts = client.answer("export", export).await?;
+    let parts = client.answer("export", call).await?;
     for (_, caveat) in caveats {
         if options.endpoints.len() > 1 {
             let advice = format!("{caveat}: to export it anyway, name only its node in --endpoint");

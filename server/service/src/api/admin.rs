@@ -27,8 +27,8 @@ use crate::groups::{NodeParts, convert};
 use crate::operations::lifecycle::{BootstrapMode, Refusals};
 use crate::operations::{OnRefusal, Operations};
 
-/// The metadata key that marks an export from a replica with etcd's CORRUPT alarm. Such a replica can be exported, because an
-/// operator may still need its data.
+/// The metadata key that marks an export from a replica with etcd's CORRUPT alarm. Such a replica can be exported on request, because
+/// an operator may still need its data.
 pub const CORRUPT_EXPORT: &str = multiraft_server_client::export::CORRUPT;
 
 /// The `Admin` service of a running node.
@@ -153,9 +153,11 @@ impl Admin for AdminService {
 
     async fn export(&self, request: Request<ExportRequest>) -> Reply<Self::ExportStream> {
         let group = convert::group_id(request.get_ref().group_id)?;
-        // With this metadata key, the client accepts an export that no quorum has confirmed as current.
+        // With this metadata key, the client accepts an export that is corrupt, or that no quorum has confirmed as current.
         let may_be_stale = request.metadata().contains_key(UNCONFIRMED);
-        let export = self.0.export(group, may_be_stale).await?;
+        let gate = &self.0.node.gate;
+        let from = gate.credentials(request.metadata(), request.extensions())?;
+        let export = self.0.export(group, &from, may_be_stale).await?;
         let mut response = Response::new(export.parts);
         // Metadata keys flag an export that is corrupt, or that no quorum has confirmed as current. Their value means nothing.
         let stale = (!export.is_confirmed).then_some(UNCONFIRMED);

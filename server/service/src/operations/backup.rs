@@ -15,10 +15,10 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use multiraft_engine::error::ReadError;
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::state_machine::{GroupError, Withdrawal};
 use multiraft_engine::types::{GroupId, Index};
+use multiraft_kv::Credentials;
 use multiraft_kv::backup::{self, BEGINNING, Bump};
 use multiraft_proto::admin::import_request::Part;
 use multiraft_proto::admin::{
@@ -84,35 +84,44 @@ impl Operations {
         Ok(shipper.back_up(request).await)
     }
 
-    /// Exports a group. With `may_be_stale`, the export also works without a quorum, but may then lack acknowledged writes.
-    pub async fn export(&self, group: GroupId, may_be_stale: bool) -> Result<Export, Status> {
-        let status = self.group(group).await?;
+    /// Exports a group for the client with the credentials `from`.
+    ///
+    /// With `may_be_stale`, the export also works without a quorum, and on a corrupt replica. It may then lack acknowledged writes.
+    pub async fn export(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+        may_be_stale: bool,
+    ) -> Result<Export, Status> {
+        let (gate, status) = (&self.node.gate, self.group(group).await?);
         // A withdrawn replica has stopped, but has kept its state. It may hold the last copy of some writes, so it can still be
         // exported. The exception is `Uncounted`, which means that the replica's data directory was wiped or replaced.
         let withdrawal = status.failure.as_ref().and_then(GroupError::withdrawal);
         let is_withdrawn_with_data =
             withdrawal.is_some_and(|reason| reason != Withdrawal::Uncounted);
-        let (index, is_confirmed) = if may_be_stale && is_withdrawn_with_data {
+        let (index, is_confirmed) = if is_withdrawn_with_data {
             (status.commit, false)
-        } else if may_be_stale {
-            // `export_barrier` gets a read index if the group has a leader, and otherwise falls back to the locally applied index.
-            let point = self.node.gate.export_barrier(group).await?;
-            (point.index, point.is_confirmed)
         } else {
-            let read = self.node.host.read_index(group).await;
-            let index = read.map_err(|error| {
-                let status = Status::unavailable(error.to_string());
-                match error {
-                    ReadError::Stateless(_) => Advice::OtherNode.attach(status),
-                    _ => status,
-                }
-            })?;
-            (index, true)
+            // `export_barrier` gets a read index if the group has a leader, and otherwise falls back to the locally applied index.
+            let point = gate.export_barrier(group).await?;
+            (point.index, point.is_confirmed)
         };
+        let is_corrupt = gate.is_corrupt(group).await;
+        gate.check_export(group, from).await?;
+        if !may_be_stale && (is_corrupt || !is_confirmed) {
+            let flaw = if is_corrupt {
+                "has the alarm CORRUPT, and its data may be wrong"
+            } else {
+                "has no leader, and may lack acknowledged writes"
+            };
+            return Err(Advice::InMessage.attach(Status::unavailable(format!(
+                "this replica of group {group} {flaw}: ask another member, or accept that with `group export --allow-stale`"
+            ))));
+        }
         Ok(Export {
             parts: self.stream_snapshot(group, index)?,
             is_confirmed,
-            is_corrupt: self.node.gate.is_corrupt(group).await,
+            is_corrupt,
         })
     }
 

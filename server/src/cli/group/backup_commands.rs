@@ -11,7 +11,7 @@ use clap::Args;
 use indicatif::HumanBytes;
 use multiraft_kv::check::MAX_REQUEST_BYTES;
 use multiraft_proto::admin::{Backup, ImportOptions, ImportResponse};
-use multiraft_server_client::export::{self, ExportError};
+use multiraft_server_client::export::{self, Export, ExportError};
 use multiraft_server_client::import::follow::{Follower, Leases, Target};
 use multiraft_server_client::import::{Importer, NewGroup, Source};
 
@@ -39,7 +39,12 @@ async fn export_file(args: &ExportArgs) -> Result<Backup, Failure> {
     };
     destination.check_may_write()?;
     let create = || partial_file(&args.file);
-    match export::export(&args.group, &args.connection.options(), create).await {
+    let export = Export {
+        group: &args.group,
+        user: args.user.as_ref(),
+        allows_stale: args.allow_stale,
+    };
+    match export::export(&export, &args.connection.options(), create).await {
         Ok((backup, partial)) => destination.finish(partial).await.map(|()| backup),
         Err(ExportError::Call(error)) => Err(error.into()),
         Err(ExportError::File(source)) => Err(Failure::file(&args.file, source)),

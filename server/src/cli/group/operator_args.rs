@@ -11,6 +11,7 @@ use multiraft_server_service::config::values::parse_group;
 
 use super::backup_commands::BumpArgs;
 use super::replace::ReplaceArgs;
+use crate::cli::parsers::parse_user;
 use crate::cli::{ConnectionArgs, NodeArgs, SourceArgs};
 
 /// The arguments of `multiraft group transfer`.
@@ -156,7 +157,7 @@ pub(crate) struct RecoverArgs {
 #[command(
     after_long_help = "The file has the format of `etcdctl snapshot save`. `multiraft group import` creates a group from \
     it, and `etcdutl snapshot restore` creates an etcd member. The file contains every write that was acknowledged before \
-    the call.\n\n\
+    the call. Without a quorum the subcommand fails, and leaves an existing file as it is.\n\n\
     The file is written under a temporary name and renamed when it is complete. Only its owner can \
     read it. An existing file is replaced only with --force.\n\n\
     Example:\n  \
@@ -171,6 +172,22 @@ pub(crate) struct ExportArgs {
     /// Permission to replace an existing file.
     #[arg(long)]
     pub force: bool,
+    /// Accept a replica that has no quorum, or has the CORRUPT alarm.
+    ///
+    /// The file may then lack acknowledged writes, or have wrong values. Name only that replica's node in --endpoint.
+    #[arg(long)]
+    pub allow_stale: bool,
+    /// A user with the role root and its password, if the group has authentication enabled.
+    ///
+    /// An operator with a certificate or a token needs none.
+    #[arg(
+        long,
+        value_name = "NAME:PASSWORD",
+        env = "MULTIRAFT_USER",
+        hide_env_values = true,
+        value_parser = parse_user
+    )]
+    pub user: Option<(String, String)>,
     /// How to reach a node with the group's data.
     #[command(flatten)]
     pub connection: ConnectionArgs,

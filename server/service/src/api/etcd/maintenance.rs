@@ -36,11 +36,9 @@ use tonic::{Request, Response, Status};
 use super::{LINEARIZABLE, SERIALIZABLE};
 use crate::admission::{Cost, Lane};
 use crate::api::Reply;
-use crate::config::Role;
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
-use crate::groups::route::DedicatedPort;
 use crate::groups::status::refused;
 use crate::methods::{CLUSTER_VERSION, ETCD_VERSION};
 use crate::operations::Operations;
@@ -260,17 +258,9 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         // `call_gate` remembers the name by which the client chose the group. Its barriers fail if the group has lost that name meanwhile.
         let call_gate = self.gate.for_call(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
-        // Only an operator may take a snapshot without a quorum, because the replica may then have outdated access rules.
-        // On a node that replaces an etcd member, the user `root` is the operator. On other nodes, the caller needs the operator
-        // role, and must not use a port that is dedicated to one group.
-        let is_operator = self.gate.mode().treats_root_as_operator()
-            || (request.extensions().get::<DedicatedPort>().is_none()
-                && self
-                    .gate
-                    .check_role(request.extensions(), Role::Operate)
-                    .is_ok());
-        // The log index that the snapshot must include. For an operator, the local state suffices if the group has no leader.
-        let index = if is_operator {
+        // The log index that the snapshot must include. The call has no way to ask for a stale copy, or to mark one. Only a node that
+        // replaces an etcd member gives its local state without a leader, because etcd's recovery procedure depends on that.
+        let index = if self.gate.mode().member().is_some() {
             call_gate.export_barrier(group).await?.index
         } else {
             call_gate.barrier(group, LINEARIZABLE).await?

@@ -371,7 +371,7 @@ impl<B: Backend> Gate<B> {
 
     /// Returns the credentials that identify the sender as one of a group's users. An auth token takes precedence over the user in the
     /// connection's certificate. etcd's clients send that token in either of two headers.
-    pub(super) fn credentials(
+    pub(crate) fn credentials(
         &self,
         metadata: &MetadataMap,
         extensions: &Extensions,

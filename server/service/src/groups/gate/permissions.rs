@@ -6,7 +6,8 @@
 use multiraft_engine::types::GroupId;
 use multiraft_kv::auth::{Caller, Need};
 use multiraft_kv::{Credentials, KvError, KvMachine};
-use tonic::{Request, Status};
+use multiraft_server_client::refusal::Advice;
+use tonic::{Code, Request, Status};
 
 use super::Gate;
 use crate::groups::backend::Backend;
@@ -82,6 +83,25 @@ impl<B: Backend> Gate<B> {
     ) -> Result<(), Status> {
         self.await_current_rules(group, &need).await?;
         self.check_by_applied_rules(group, from, need).await
+    }
+
+    /// Checks that a client with the operator role may export a group, by the users in the local replica.
+    ///
+    /// A node without access rules gives that role to every client. The role then proves nothing, and the group's own rules decide. A
+    /// node that acts as an etcd member has derived the role from these rules already.
+    pub(crate) async fn check_export(&self, group: GroupId, from: &Credentials) -> Result<(), Status> {
+        if self.backend.access().is_some() || self.mode().treats_root_as_operator() {
+            return Ok(());
+        }
+        match self.check_by_applied_rules(group, from, Need::Root).await {
+            Err(status) if matches!(status.code(), Code::InvalidArgument | Code::PermissionDenied) => {
+                Err(Advice::InMessage.attach(Status::permission_denied(format!(
+                    "group {group} has authentication enabled, so its export needs a user with the role root: give one with \
+                     `group export --user`"
+                ))))
+            }
+            checked => checked,
+        }
     }
 
     /// Checks the sender's permission against the users and roles in the local replica, however stale they are.

@@ -130,7 +130,7 @@ impl<B: Backend> Gate<B> {
         let confirmed_index = self.barrier_unless_leaderless(group, false).await?; // linearizable
         let index = confirmed_index.map_or_else(|| self.backend.check_local(group), Ok)?;
         if confirmed_index.is_none() {
-            tracing::warn!(%group, "a group without a leader is copied: the copy may lack acknowledged writes");
+            tracing::warn!(%group, "a copy of a group without a leader is requested: it may lack acknowledged writes");
         }
         Ok(ExportBarrier {
             index,
