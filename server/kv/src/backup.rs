@@ -20,7 +20,7 @@
 //! The submodules:
 //! - `save` writes such a file from a group, and `restore` reads one.
 //! - [`migrate`] reads `MRBACKUP` files, whose format is no longer written.
-//! - `state` writes the new group's snapshot for both readers.
+//! - `state` writes the new group's snapshot for both readers. `users` gives it the users of the group that it replaces.
 //! - `slice` writes the streams of the continuous backup: full copies of a group, and its later changes. `join` merges them for a
 //!   restore.
 //! - `salvage` writes a backup from a damaged store.
@@ -37,11 +37,13 @@ mod salvage;
 mod save;
 pub mod slice;
 mod state;
+mod users;
 
 pub use restore::{import, restore};
 pub use salvage::{Salvaged, salvage};
 pub use save::Backup;
 pub use state::{BEGINNING, Bump, Imported, Restored};
+pub use users::Users;
 
 /// The first bytes of the file that `multiraft etcd`, the drop-in replacement for etcd, keeps in the place of etcd's database.
 pub const PLACEHOLDER: &str =

@@ -294,6 +294,7 @@ const SERVICES: &[Service] = &[
             unary("Submit", Admin(Operate)),
             unary("Describe", Admin(Operate)),
             unary("Notify", Admin(Operate)),
+            unary("Users", Admin(Operate)),
         ],
     },
     Service {

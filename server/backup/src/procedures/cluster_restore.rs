@@ -188,6 +188,7 @@ impl Restore {
         let takeover = Takeover {
             target: Target::Absent(self.record(group).await?),
             is_forced: false,
+            restores_users: true,
         };
         // Each attempt uses the next node. A failure is only a warning, except in the last attempt, which follows the loop.
         for node_index in node_index..node_index + ATTEMPTS - 1 {

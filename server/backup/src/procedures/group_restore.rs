@@ -53,6 +53,8 @@ pub struct Request {
     pub clone: Option<String>,
     /// Whether to replace the tenant's data even if the bucket may lack its last writes.
     pub force: bool,
+    /// Whether a replacement takes the users of the restore point, and not those of the live group.
+    pub restores_users: bool,
     /// Whether to report what would be restored, and change nothing.
     pub dry_run: bool,
 }
@@ -163,6 +165,7 @@ pub async fn restore(
     let takeover = Takeover {
         target,
         is_forced: request.force,
+        restores_users: request.restores_users,
     };
     takeover.check(&directory, &existing_groups)?;
     // Step 3: read the backup. A point that cannot be restored is an error: no earlier state is restored in its place.

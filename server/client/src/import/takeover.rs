@@ -15,6 +15,7 @@ use multiraft_proto::cluster::node_state::Health;
 use multiraft_proto::cluster::{
     Changed, DeleteGroupRequest, GroupRecord, ReplaceGroupRequest, RestoreGroupRequest,
 };
+use multiraft_proto::etcdserverpb::AuthStatusRequest;
 
 use crate::cluster::{Directory, Progress};
 use crate::text::{escape, group_title};
@@ -23,6 +24,8 @@ use crate::{Error, Warning};
 /// The minimum gap between the tenant's last known key-value revision and the imported group's first one, so that no revision is used
 /// twice. The gap allows for writes during the import, and for writes that the queried replicas have not applied yet.
 pub const REVISION_GAP: u64 = 1_000_000_000;
+/// How often the live group is asked whether its users have changed. One election must not undo a long import.
+const USER_CHECKS: usize = 3;
 
 /// The tenant that gets the imported group.
 pub enum Target {
@@ -38,6 +41,8 @@ pub struct Takeover {
     /// Whether the import continues even if the old group cannot report its revision, or cannot commit the log entry that marks it
     /// as replaced.
     pub is_forced: bool,
+    /// Whether the new group gets the snapshot's users, roles and authentication switch, and not those of the live group.
+    pub restores_users: bool,
 }
 
 /// Returns the nodes that can take a replica: they are active, are up, and have free space or an unknown capacity (0). An unknown
@@ -125,6 +130,7 @@ impl Takeover {
             name: group.name.clone(),
             bump_revision,
             least_revision: live_revision.max(group.first_revision).max(known_revision),
+            restores_users: self.restores_users,
         })
     }
 
@@ -150,14 +156,13 @@ impl Takeover {
                 response = fill(new_group.group_id) => response?,
                 failure = directory.wait_for_failure(importer) => return Err(failure.into()),
             };
-            let revision = response.backup.map_or(0, |backup| backup.revision);
             directory
                 .wait_for_voters(new_group.group_id, on_progress)
                 .await?;
-            // `is_full` means that the imported data already fills the group's storage quota.
-            Ok((revision, response.is_full))
+            self.check_users_unchanged(directory, &response).await?;
+            Ok(response)
         };
-        let (revision, is_full) = match Box::pin(filling).await {
+        let response = match Box::pin(filling).await {
             Ok(filled) => filled,
             Err(failure) => {
                 self.undo(directory, &new_group).await;
@@ -167,7 +172,7 @@ impl Takeover {
         // Step 3: assign the group to the tenant.
         let assignment = Step::Assign {
             group_id: new_group.group_id,
-            first_revision: revision,
+            first_revision: response.backup.as_ref().map_or(0, |backup| backup.revision),
         };
         let mut changed = self.send_step(directory, assignment).await?;
         for group in changed
@@ -176,7 +181,12 @@ impl Takeover {
             .filter(|group| group.group_id == new_group.group_id)
         {
             let (title, count, voters) = (group_title(group), group.nodes.len(), group.voters);
-            changed.warnings.extend(is_full.then(|| format!(
+            let has_other_users = response.replaced_users.is_some() && !response.keeps_users;
+            changed.warnings.extend(has_other_users.then(|| format!(
+                "{title} has the users of the backup, which has authentication enabled while the replaced group had not"
+            )));
+            // `is_full` means that the imported data already fills the group's storage quota.
+            changed.warnings.extend(response.is_full.then(|| format!(
                 "{title} is at its quota, and refuses puts: delete keys and compact, or use `multiraft group set --quota`"
             )));
             changed.warnings.extend((count < voters as usize).then(|| format!(
@@ -184,6 +194,30 @@ impl Takeover {
             )));
         }
         Ok(changed)
+    }
+
+    /// Fails if the live group's users have changed since the importing node read them. The replacement would undo that change,
+    /// which may be `auth enable`. A forced replacement cannot check this, because it needs no quorum.
+    async fn check_users_unchanged(&self, directory: &Directory, response: &ImportResponse) -> Result<(), Error> {
+        let (Target::Live(old), Some(read), false) = (&self.target, &response.replaced_users, self.is_forced) else {
+            return Ok(());
+        };
+        let (client, mut attempts) = (directory.client().clone().for_work(), 1);
+        let current = loop {
+            let request = client.group_request(&old.group_id.into(), AuthStatusRequest {});
+            let mut auth = client.auth();
+            match client.answer(directory.what, auth.auth_status(request)).await {
+                Err(error) if error.is_node_specific() && attempts < USER_CHECKS => attempts += 1,
+                outcome => break outcome?,
+            }
+        };
+        if (current.enabled, current.auth_revision) == (read.enabled, read.auth_revision) {
+            return Ok(());
+        }
+        Err(directory.refused(format!(
+            "the users of {} have changed during the import: repeat the command",
+            group_title(old)
+        )))
     }
 
     /// Sends one of the import's two requests to the directory.

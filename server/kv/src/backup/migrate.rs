@@ -14,6 +14,7 @@ use multiraft_engine::snapshot::{SnapshotIn, SnapshotOut};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
+use super::Users;
 use super::state::{Bump, Imported, Position, StateWriter};
 use crate::rows::{RowKind, revision_of};
 use crate::snapshot::Reader;
@@ -65,7 +66,7 @@ pub struct Checksum {
     pub sha256: Vec<u8>,
 }
 
-/// Reads a backup, and writes the initial state of a new group to `out`. `bump` raises the revision, as in
+/// Reads a backup, and writes the initial state of a new group to `out`. `bump` and `kept` work as in
 /// [`import`](super::import). Returns the details of the new group, and the file's verified checksum.
 ///
 /// # Errors
@@ -73,6 +74,7 @@ pub struct Checksum {
 pub fn import(
     file: impl Read,
     bump: Bump,
+    kept: Option<&Users>,
     out: &mut dyn SnapshotOut,
 ) -> io::Result<(Imported, Checksum)> {
     let mut data = Data::open(file)?;
@@ -91,7 +93,7 @@ pub fn import(
     }
     drop(reader);
     let checksum = data.checksum.ok_or_else(|| damaged("it has no end"))?;
-    Ok((writer.end(&BTreeMap::new())?, checksum))
+    Ok((writer.end(BTreeMap::new(), kept)?, checksum))
 }
 
 /// The data parts of a file as one stream. The stream ends only after the checksum was verified.

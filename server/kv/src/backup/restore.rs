@@ -19,7 +19,7 @@ use prost::Message;
 
 use super::state::{BEGINNING, Bump, Imported, Position, Restored, StateWriter};
 use super::{
-    BUCKET_KEY, BUCKET_LEASE, BUCKET_META, Lease, META_FINISHED, META_INDEX, META_SCHEDULED, auth,
+    BUCKET_KEY, BUCKET_LEASE, BUCKET_META, Lease, META_FINISHED, META_INDEX, META_SCHEDULED, Users, auth,
     revision_of,
 };
 use crate::bolt::{Database, Rows};
@@ -38,13 +38,13 @@ pub fn restore<F: Read + Seek>(
     token_key: [u8; 32],
     out: &mut dyn SnapshotOut,
 ) -> io::Result<Restored> {
-    import(file, token_key, Bump::default(), out).map(|imported| imported.restored)
+    import(file, token_key, Bump::default(), None, out).map(|imported| imported.restored)
 }
 
 /// Works like [`restore`], but can raise the revision, and returns more details.
 ///
 /// A `bump.amount` above zero is added to the revision, and the new revision is marked compacted, as by
-/// `etcdutl snapshot restore --bump-revision --mark-compacted`.
+/// `etcdutl snapshot restore --bump-revision --mark-compacted`. `kept` are the users of the group that the import replaces.
 ///
 /// # Errors
 /// The errors of [`restore`], and [`ErrorKind::InvalidInput`] for a bump that raises the revision too close to its maximum.
@@ -52,6 +52,7 @@ pub fn import<F: Read + Seek>(
     (file, bytes): (F, u64),
     token_key: [u8; 32],
     bump: Bump,
+    kept: Option<&Users>,
     out: &mut dyn SnapshotOut,
 ) -> io::Result<Imported> {
     let mut file = Database::open(file, bytes)?;
@@ -67,7 +68,7 @@ pub fn import<F: Read + Seek>(
     while let Some((revision, row)) = changes.next()? {
         writer.change(revision, &row)?;
     }
-    writer.end(&settings)
+    writer.end(settings, kept)
 }
 
 fn bucket<'a, F: Read + Seek>(file: &'a mut Database<F>, name: &str) -> io::Result<Rows<'a, F>> {

@@ -10,6 +10,7 @@ use multiraft_engine::types::{Index, Term};
 use multiraft_proto::etcdserverpb::PutRequest;
 use multiraft_proto::mvccpb::KeyValue;
 
+use super::Users;
 use super::restore::invalid;
 use crate::check::MAX_REQUEST_BYTES;
 use crate::command::{Request, encode_command};
@@ -43,6 +44,8 @@ pub struct Imported {
     pub index: Index,
     /// Keys whose current value is too large for a put. They can be read, overwritten and deleted.
     pub oversized: BTreeSet<Bytes>,
+    /// Whether the new group has the [`Users`] that the import was given, and not those of the backup.
+    pub keeps_users: bool,
 }
 
 /// How an import raises ("bumps") the revision, as `--bump-revision` requests. The new revision is
@@ -98,6 +101,7 @@ impl<'a> StateWriter<'a> {
                 },
                 index: from.index,
                 oversized: BTreeSet::new(),
+                keeps_users: false,
             },
         })
     }
@@ -123,12 +127,14 @@ impl<'a> StateWriter<'a> {
         self.writer.put(RowKind::Revision, key, row)
     }
 
-    /// Writes the `settings` (the rows for everything but keys, such as leases and users), and ends the snapshot.
-    pub fn end(mut self, settings: &BTreeMap<Vec<u8>, Vec<u8>>) -> io::Result<Imported> {
+    /// Writes the `settings` (the rows for everything but keys, such as leases and users), and ends the snapshot. `kept` are the users
+    /// of the group that the import replaces.
+    pub fn end(mut self, mut settings: BTreeMap<Vec<u8>, Vec<u8>>, kept: Option<&Users>) -> io::Result<Imported> {
         if !self.source.matches_last_change(self.last_revision) {
             return Err(invalid("its newest change is missing"));
         }
-        for (key, value) in settings {
+        self.imported.keeps_users = kept.is_some_and(|users| users.replace_in(&mut settings));
+        for (key, value) in &settings {
             self.writer.put(RowKind::Setting, key, value)?;
             self.imported.restored.bytes += SETTING_BYTES + value.len() as u64;
         }

@@ -17,6 +17,7 @@ use super::load::KeyIndex;
 use super::reads::check_applied;
 use super::{KvMachine, Memory};
 use crate::auth::{Auth, AuthRefusal, Caller, Credentials, Guard, Need, password};
+use crate::backup::Users;
 use crate::command::Request;
 use crate::error::{KvError, Refusal};
 use crate::group::Group;
@@ -160,6 +161,14 @@ impl KvMachine {
             token.map(|token| (group.header(), token))
         });
         Ok(issued?.map_err(Refusal::from)?)
+    }
+
+    /// Returns a copy of a group's auth rules, and the last entry that the group has applied. That must be `needed` or a later one.
+    pub fn users(&self, group: GroupId, needed: Index) -> Result<(Users, Index), KvError> {
+        self.inner.read_without_index(group, |group| {
+            check_applied(group, needed)?;
+            Ok((Users::of(group.settings.rows()), group.state.applied))
+        })?
     }
 
     /// Runs `query` on a group's auth rules, and returns a response header with its result. The group must have applied

@@ -27,6 +27,7 @@ mod recovery;
 mod steward;
 mod storage;
 pub(crate) mod used_ids;
+mod users;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

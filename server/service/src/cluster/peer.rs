@@ -16,7 +16,7 @@ use multiraft_proto::cluster::peer_client::PeerClient;
 use multiraft_proto::cluster::peer_server::{Peer, PeerServer};
 use multiraft_proto::cluster::{
     DescribeRequest, Description, NotifyRequest, NotifyResponse, Outcome, ReportRequest,
-    ReportResponse, SubmitRequest,
+    ReportResponse, SubmitRequest, UsersRequest, UsersResponse,
 };
 use multiraft_server_client::ANSWER_BYTES;
 use multiraft_server_client::refusal::Advice;
@@ -151,5 +151,9 @@ impl Peer for Agent {
         self.enrol(request.into_inner().records.unwrap_or_default())
             .await?;
         Ok(Response::new(NotifyResponse {}))
+    }
+
+    async fn users(&self, request: Request<UsersRequest>) -> Result<Response<UsersResponse>, Status> {
+        self.local_users(request.into_inner()).await.map(Response::new)
     }
 }

@@ -251,6 +251,11 @@ impl Operations {
             self.agent.check_new(group)?;
         }
         tracing::info!(target: "audit", call = "Import", group = group.0);
+        let replaced_users = if replaces_group && !options.restores_users {
+            Box::pin(self.agent.replaced_users(group)).await?
+        } else {
+            None
+        };
         let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
         let (response_sender, response) = oneshot::channel();
         let name = Some(options.name).filter(|name| !name.is_empty());
@@ -269,6 +274,7 @@ impl Operations {
                 amount: options.bump_revision,
                 least: options.least_revision,
             },
+            replaced_users,
             response_sender: Some(response_sender),
             _permits: (
                 self.acquire_transfer_permits(group)?,

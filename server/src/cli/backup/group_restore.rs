@@ -18,6 +18,7 @@ use crate::cli::record_text::placement_text;
 use crate::cli::{ConnectionArgs, Failure};
 
 #[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a switch")]
 #[command(
     group = ArgGroup::new("target").required(true).args(["clone", "replace"]),
     after_long_help = "Examples:\n  \
@@ -38,8 +39,8 @@ pub(crate) struct RestoreArgs {
     clone: Option<String>,
     /// Replace the tenant's data, or bring back a deleted tenant.
     ///
-    /// The tenant keeps its name, certificates, policy, labels and port. etcd's users and `auth enable` are restored too. The
-    /// revision rises by at least a billion and is marked compacted.
+    /// The tenant keeps its name, certificates, policy, labels and port. A live tenant also keeps etcd's users and `auth
+    /// enable`, unless only the restore point has authentication enabled. The revision rises by at least a billion and is marked compacted.
     #[arg(long)]
     replace: bool,
     /// The group's name or id again, to confirm the replacement.
@@ -50,6 +51,11 @@ pub(crate) struct RestoreArgs {
     /// Nodes that are cut off may serve the old group until they reach the cluster.
     #[arg(long, conflicts_with = "clone")]
     force: bool,
+    /// Take etcd's users, roles and `auth enable` from the restore point, and not from the replaced group.
+    ///
+    /// A point from before `auth enable` then opens the keys to all clients of the group.
+    #[arg(long, conflicts_with = "clone")]
+    restore_users: bool,
     /// Read and check the backup, show what would be restored, and change nothing.
     #[arg(long)]
     dry_run: bool,
@@ -76,6 +82,7 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> Result<(), Failure> {
         point: args.point.point(),
         clone: args.clone,
         force: args.force,
+        restores_users: args.restore_users,
         dry_run: args.dry_run,
     };
     let (location, options) = (args.bucket.location()?, args.connection.options());

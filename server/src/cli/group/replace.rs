@@ -21,9 +21,9 @@ use crate::cli::{Failure, ImportArgs};
 pub(crate) struct ReplaceArgs {
     /// Replace the data of the existing group GROUP.
     ///
-    /// The tenant keeps its name, certificates, policy, labels and port. etcd's users, roles and `auth enable` come from the
-    /// snapshot. The revision rises by at least a billion and is marked compacted. The old group serves until the new one has all
-    /// its voters. The flag needs a directory and --confirm.
+    /// The tenant keeps its name, certificates, policy, labels and port. It also keeps etcd's users, roles and `auth enable`,
+    /// unless only the snapshot has authentication enabled. The revision rises by at least a billion and is marked compacted. The
+    /// old group serves until the new one has all its voters. The flag needs a directory and --confirm.
     #[arg(long, conflicts_with = "follow")]
     pub replace: bool,
     /// The group's name or id again, to confirm the loss of its present data.
@@ -34,6 +34,11 @@ pub(crate) struct ReplaceArgs {
     /// Nodes that are cut off may serve the old group until they reach the cluster.
     #[arg(long, requires = "replace")]
     force: bool,
+    /// Take etcd's users, roles and `auth enable` from the snapshot, and not from the replaced group.
+    ///
+    /// A snapshot from before `auth enable` then opens the keys to all clients of the group.
+    #[arg(long, requires = "replace")]
+    restore_users: bool,
 }
 
 pub(super) async fn replace(args: ImportArgs) -> Result<(), Failure> {
@@ -47,6 +52,7 @@ pub(super) async fn replace(args: ImportArgs) -> Result<(), Failure> {
     let takeover = Takeover {
         target: Target::Live(old_group.clone()),
         is_forced: args.replacement.force,
+        restores_users: args.replacement.restore_users,
     };
     // `Takeover` also serves the restore of a backup, which knows a revision that the old group has reached. An import knows none, so it
     // passes 0, and only the revisions that the cluster reports count.
@@ -63,7 +69,7 @@ pub(super) async fn replace(args: ImportArgs) -> Result<(), Failure> {
         .await?;
     let first_revision = changed.groups.first().map_or(0, |new| new.first_revision);
     let text = format!(
-        "{}\nIt has replaced group {}, at revision {first_revision}. etcd's users and `auth enable` are those of the snapshot",
+        "{}\nIt has replaced group {}, at revision {first_revision}",
         line_per_group(&changed.groups, placement_text),
         old_group.group_id
     );

@@ -12,8 +12,9 @@ use std::path::PathBuf;
 
 use multiraft_engine::snapshot::{SnapshotOut, SnapshotView};
 use multiraft_engine::space::{Claim, Priority};
-use multiraft_kv::backup::{self, Bump, Imported, Restored, migrate};
+use multiraft_kv::backup::{self, Bump, Imported, Restored, Users, migrate};
 use multiraft_proto::admin::{Backup, ImportResponse};
+use multiraft_proto::etcdserverpb::AuthStatusResponse;
 use sha2::{Digest, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
@@ -42,6 +43,8 @@ pub(super) struct Upload {
     pub may_exceed_quota: bool,
     /// The amount by which the group's revision is raised, as with etcd's `--bump-revision`.
     pub bump: Bump,
+    /// The users of the group that the backup replaces, which the new group keeps.
+    pub replaced_users: Option<Users>,
     /// The channel for the response, which is sent once the upload is verified. The channel closes if the client disconnects.
     pub response_sender: Option<oneshot::Sender<ImportResponse>>,
     /// The import's permits from the concurrency limits. They are held until the group has started, or the failed import is cleaned up.
@@ -55,6 +58,7 @@ impl SnapshotView for Upload {
         let lacks_hash = spool.lacks_hash()?;
         let (imported, backup) = spool.import(
             self.bump,
+            self.replaced_users.as_ref(),
             &mut Cancellable {
                 out,
                 response_sender: &response_sender,
@@ -72,6 +76,8 @@ impl SnapshotView for Upload {
             oversized_keys: listed.map(|key| key.to_vec()).collect(),
             is_full: reaches_quota,
             lacks_hash,
+            replaced_users: self.replaced_users.as_ref().map(auth_status),
+            keeps_users: imported.keeps_users,
         };
         response_sender.send(response).map_err(|_| client_left())
     }
@@ -139,6 +145,15 @@ impl SnapshotOut for Cancellable<'_> {
     }
 }
 
+fn auth_status(users: &Users) -> AuthStatusResponse {
+    let (enabled, auth_revision) = users.status();
+    AuthStatusResponse {
+        header: None,
+        enabled,
+        auth_revision,
+    }
+}
+
 fn client_left() -> io::Error {
     io::Error::other("the client has left")
 }
@@ -199,11 +214,11 @@ impl SpoolFile {
     /// Writes the new group's snapshot from the file, which is an etcd snapshot or an `MRBACKUP` file.
     ///
     /// Returns a summary of the imported state, and the file's size, hash and revision.
-    fn import(mut self, bump: Bump, out: &mut dyn SnapshotOut) -> io::Result<(Imported, Backup)> {
+    fn import(mut self, bump: Bump, kept: Option<&Users>, out: &mut dyn SnapshotOut) -> io::Result<(Imported, Backup)> {
         let (imported, bytes, sha256) = if self.is_mrbackup() {
             self.flush_tail(self.tail.len())?;
             self.file.rewind()?;
-            let (imported, checksum) = migrate::import(BufReader::new(self.file), bump, out)?;
+            let (imported, checksum) = migrate::import(BufReader::new(self.file), bump, kept, out)?;
             (imported, checksum.bytes, checksum.sha256)
         } else {
             let (file, bytes, sha256) = self.finish_etcd_snapshot()?;
@@ -213,7 +228,7 @@ impl SpoolFile {
             }
             // The new group signs its users' auth tokens with this key.
             let token_key = rand::random();
-            let imported = backup::import((file, bytes), token_key, bump, out)?;
+            let imported = backup::import((file, bytes), token_key, bump, kept, out)?;
             (imported, bytes, sha256)
         };
         let backup = Backup {
