@@ -24,7 +24,7 @@ use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{Event, GroupConfig, MemberConfig, WatchRequest};
 use multiraft_server_client::{ANSWER_BYTES, Options, cluster};
 use multiraft_server_service::api::console::merge::is_directory;
-use multiraft_server_service::config::Config;
+use multiraft_server_service::config::{Config, DefaultGroup};
 use multiraft_server_service::node::{Node, NodeError};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -215,6 +215,7 @@ fn config(args: &DevArgs, id: u16) -> Result<Config, Failure> {
         zone: ZONES[usize::from(id - 1) % ZONES.len()].to_owned(),
         // The nodes share one host, so each of them shifts the groups' dedicated ports by a different amount.
         group_port_offset: id - 1,
+        default_group: DefaultGroup::Named(1.into()),
         ..Config::new(node)
     })
 }

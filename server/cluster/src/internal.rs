@@ -15,7 +15,7 @@ use multiraft_engine::types::GroupId;
 use multiraft_proto::cluster::GroupRecord;
 use multiraft_proto::cluster::group_record::State;
 
-pub use crate::directory::replacement::is_import;
+pub use crate::directory::replacement::{is_import, lacks_tenant};
 use crate::is_directory;
 
 /// The lowest of the group ids that are reserved for the directory, which is the Raft group that stores the records of all nodes and

@@ -39,7 +39,12 @@ fn is_import_for(group: &GroupRecord, old: &GroupRecord) -> bool {
 ///
 /// A deleted group is no import, and neither is one that is itself being replaced. `is_sealed` is true in both cases.
 pub fn is_import(group: &GroupRecord) -> bool {
-    group.predecessor != 0 && !is_sealed(group) && group.name == import_name(group.group_id)
+    !is_sealed(group) && lacks_tenant(group)
+}
+
+/// Whether a group is an import, or was deleted as one. No client has ever been its tenant.
+pub fn lacks_tenant(group: &GroupRecord) -> bool {
+    group.predecessor != 0 && group.name == import_name(group.group_id)
 }
 
 /// Keeps a group that gets a new name from becoming an import again. Call it whenever an operator may have changed a name.

@@ -6,10 +6,9 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use clap::{Args, ValueEnum};
 use multiraft_logdb::{Compression, DEFAULT_SPARES};
-use multiraft_server_client::GroupRef;
 use multiraft_server_client::address::parse_host;
 
-use super::Retention;
+use super::{DefaultGroup, Retention};
 use super::backup_args::BackupArgs;
 use super::cluster_args::ClusterArgs;
 use super::limit_args::LimitArgs;
@@ -123,12 +122,12 @@ pub(super) struct ServeArgs {
     pub metrics_port: Option<u16>,
     /// The group for key-value requests that select none: an id, a name, or `none`.
     ///
-    /// With `none`, such requests are rejected.
-    #[arg(long, env = "MULTIRAFT_DEFAULT_GROUP", value_name = "GROUP", default_value = "1",
+    /// With `none`, such requests are rejected. Without the flag, they are served only while the node knows exactly one
+    /// tenant. A deleted tenant still counts.
+    #[arg(long, env = "MULTIRAFT_DEFAULT_GROUP", value_name = "GROUP",
         value_parser = parse_default_group,
         help_heading = heading::ROUTING)]
-    // With the type's full path, clap takes `None` for a value of the parser, and not for an absent flag.
-    pub default_group: std::option::Option<GroupRef>,
+    pub default_group: Option<DefaultGroup>,
     /// The domains whose host names select groups, separated by commas.
     ///
     /// With the default, orders.localhost selects the group named orders.

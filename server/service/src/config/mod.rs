@@ -57,8 +57,6 @@ pub const API_PORT: u16 = 8080;
 pub const RAFT_PORT: u16 = 5000;
 /// The default cluster id.
 pub const CLUSTER_ID: u64 = 1;
-/// The default group for a key-value request that selects none.
-pub const DEFAULT_GROUP: u32 = 1;
 /// A placeholder id that means "no group". It is used where a message or a stored format requires an id.
 pub(crate) const NO_GROUP: GroupId = GroupId(u32::MAX - 1);
 /// The default domain whose host names select groups, as in `orders.localhost`.
@@ -178,8 +176,8 @@ pub struct Config {
     pub entry_compression: Compression,
     /// The port of the metrics page. `None` opens no such port.
     pub metrics_port: Option<u16>,
-    /// The group for a key-value request that selects none. With `None`, such a request is refused.
-    pub default_group: Option<GroupRef>,
+    /// The group for a key-value request that selects none.
+    pub default_group: DefaultGroup,
     /// The domains whose host names select groups, in lowercase. [`GROUP_DOMAIN`] is always among them.
     pub group_domains: Vec<String>,
     /// The number that this node adds to the port of each group that has a dedicated client port.
@@ -202,6 +200,18 @@ pub struct Config {
     pub scrub_interval: Duration,
     /// The settings of the continuous backup. `None`: the node has no bucket.
     pub backup: Option<BackupSettings>,
+}
+
+/// The group for a key-value request that selects none.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum DefaultGroup {
+    /// The only tenant that the node knows. Such a request is refused once the node knows a second one.
+    #[default]
+    SoleTenant,
+    /// No group: such a request is refused.
+    None,
+    /// The group that the operator has named.
+    Named(GroupRef),
 }
 
 /// How peers authenticate each other.
@@ -416,7 +426,7 @@ impl Config {
             preallocated_segments: 0,
             entry_compression: Compression::None,
             metrics_port: None,
-            default_group: Some(DEFAULT_GROUP.into()),
+            default_group: DefaultGroup::SoleTenant,
             group_domains: vec![GROUP_DOMAIN.to_owned()],
             group_port_offset: 0,
             memory: None,
@@ -479,7 +489,7 @@ impl Config {
             preallocated_segments: args.segments.preallocated_segments,
             entry_compression: args.segments.entry_compression.into(),
             metrics_port: args.metrics_port,
-            default_group: args.default_group,
+            default_group: args.default_group.unwrap_or_default(),
             group_domains: normalise_domains(&args.group_domain),
             group_port_offset: args.limits.group_port_offset,
             memory: args.limits.memory.map(|size| size.as_u64()),
@@ -497,11 +507,11 @@ impl Config {
         Ok(config)
     }
 
-    /// Returns the id of the default group. It is [`NO_GROUP`] if the group is given by name, or if there is none.
+    /// Returns the id of the default group. It is [`NO_GROUP`] unless the operator has given an id.
     pub(crate) fn default_group_id(&self) -> GroupId {
         match self.default_group {
-            Some(GroupRef::Id(group)) => group,
-            Some(GroupRef::Name(_)) | None => NO_GROUP,
+            DefaultGroup::Named(GroupRef::Id(group)) => group,
+            DefaultGroup::Named(GroupRef::Name(_)) | DefaultGroup::SoleTenant | DefaultGroup::None => NO_GROUP,
         }
     }
 

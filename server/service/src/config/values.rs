@@ -7,6 +7,8 @@ use multiraft_server_client::GroupRef;
 use multiraft_server_client::address::parse_host;
 use tonic::Status;
 
+use super::DefaultGroup;
+
 /// Seconds in each unit of time: Go's units, and days.
 const UNITS: [(&str, f64); 9] = [
     ("ns", 1e-9),
@@ -74,14 +76,14 @@ pub fn parse_group(text: &str) -> Result<GroupRef, String> {
 }
 
 /// Parses `--default-group`: an id, a name, or the word `none`. `Config::validate` refuses the id 0, with advice.
-pub(super) fn parse_default_group(text: &str) -> Result<Option<GroupRef>, String> {
+pub(super) fn parse_default_group(text: &str) -> Result<DefaultGroup, String> {
     let text = text.trim();
     if text.eq_ignore_ascii_case("none") {
-        return Ok(None);
+        return Ok(DefaultGroup::None);
     }
     match text.parse::<u32>() {
-        Ok(id) => Ok(Some(id.into())),
-        Err(_) => parse_group(text).map(Some),
+        Ok(id) => Ok(DefaultGroup::Named(id.into())),
+        Err(_) => parse_group(text).map(DefaultGroup::Named),
     }
 }
 

@@ -25,6 +25,7 @@ use multiraft_proto::admin::NodeCondition;
 
 use super::records::LocalRecords;
 use super::route::Routes;
+use super::sole_tenant::KnownTenants;
 pub use crate::error::BackendError;
 
 /// The ids of the responding node, for response headers.
@@ -175,6 +176,9 @@ pub trait Backend: Send + Sync + 'static {
         static NONE: LazyLock<Arc<LocalRecords>> = LazyLock::new(Arc::default);
         &NONE
     }
+
+    /// Returns how many tenants this node knows.
+    fn known_tenants(&self) -> KnownTenants;
 
     /// Returns the rules by which a request selects its group.
     fn routes(&self) -> &Routes;

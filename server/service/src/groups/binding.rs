@@ -1,4 +1,5 @@
-//! Ends a long-running call, such as a watch, when its group is renamed or deleted.
+//! Ends a long-running call, such as a watch, when its group is renamed or deleted. A call that has selected no group also ends when
+//! the node learns of a second tenant, whose client it may be.
 //!
 //! A call resolves its group only once, at its start. Without this module, a rename could have this effect:
 //! 1. a client watches `orders`;
@@ -52,6 +53,8 @@ impl<B: Backend> Binding<B> {
             && !self.name_selects_group(name)
         {
             format!("group {group} was renamed or deleted, and is no longer called {name}")
+        } else if self.gate.has_lost_sole_tenant() {
+            "the call selects no group, and this node now knows several tenants".to_owned()
         } else if self.gate.has_fence(group) {
             return self.gate.check_name_and_fence(group);
         } else {

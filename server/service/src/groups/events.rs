@@ -37,8 +37,11 @@ use multiraft_proto::node::{
     SnapshotCompactedEvent, SnapshotCreatedEvent, SnapshotReceivedEvent, SnapshotRecoveredEvent,
 };
 use multiraft_server_cluster::internal::health::{Admission, Elections};
+use multiraft_server_cluster::is_directory;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+
+use super::sole_tenant::FIRST_GROUPS;
 
 /// The maximum length of a group's leader history.
 const MAX_LEADERS: usize = 16;
@@ -63,6 +66,8 @@ struct NodeState {
     groups: BTreeMap<GroupId, GroupState>,
     /// The groups that this node has left and that continue on other nodes, with their last known members.
     left: BTreeMap<GroupId, Arc<Membership>>,
+    /// The first groups of tenants that this node has had or has been told of, even if they have ended since.
+    first_groups: Vec<GroupId>,
     /// The open connections of each peer and kind. One peer may have several connections for snapshots. No list is empty.
     connections: BTreeMap<(NodeId, ConnectionKind), Vec<OpenConnection>>,
     /// The peers that have connected since the last call of [`EventHub::take_newly_connected`].
@@ -194,6 +199,30 @@ impl EventHub {
             .into_iter()
             .map(|(group, members)| (group, Arc::new(members)));
         self.node_state.lock().left.extend(groups);
+    }
+
+    /// Remembers that these groups exist or have existed.
+    pub(crate) fn learn_of(&self, groups: impl IntoIterator<Item = GroupId>) {
+        let mut node_state = self.node_state.lock();
+        for group in groups {
+            self.learn_of_group(&mut node_state, group);
+        }
+    }
+
+    /// Adds a group to [`NodeState::first_groups`]. All peers then count as newly connected, which makes the address book tell them.
+    fn learn_of_group(&self, node_state: &mut NodeState, group: GroupId) {
+        let known = &mut node_state.first_groups;
+        if known.len() == FIRST_GROUPS || known.contains(&group) || is_directory(group.0) {
+            return;
+        }
+        known.push(group);
+        for (&(node, kind), open) in &node_state.connections {
+            if let (ConnectionKind::Messages, Some(connection)) = (kind, open.last()) {
+                let address = connection.address.clone();
+                node_state.newly_connected.insert(node, address);
+            }
+        }
+        self.peer_connected.notify_one();
     }
 
     /// Returns the task that wakes watchers when they have new events. The caller must run the task, which never ends.
@@ -340,6 +369,7 @@ impl EventSink for EventHub {
         for event in events {
             match event {
                 GroupEvent::MemberReady { group, membership } => {
+                    self.learn_of_group(&mut node_state, group);
                     let ready = MemberReadyEvent {
                         group_id: group.0,
                         node_id: u64::from(self.node.get()),
@@ -388,6 +418,7 @@ impl EventSink for EventHub {
                     leader,
                 } => self.on_leader_updated(&mut node_state, group, term, leader, now),
                 GroupEvent::Left { group } => {
+                    self.learn_of_group(&mut node_state, group);
                     node_state.deletions += 1;
                     node_state.forget_replay_and_admission(group);
                     node_state.withdrawn.remove(&group);

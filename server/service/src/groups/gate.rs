@@ -34,6 +34,7 @@ use tokio::sync::Notify;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
+use self::call::Selection;
 pub(crate) use self::permits::txn_bytes;
 pub(crate) use self::writes::response_too_large;
 use super::backend::Backend;
@@ -48,8 +49,8 @@ use crate::telemetry::counts::GroupCounts;
 #[derive(Debug)]
 pub struct Gate<B> {
     backend: Arc<B>,
-    /// The group name that the client has used, if any. It is set only in the clone of the gate that serves that client's call.
-    requested_name: Option<Arc<str>>,
+    /// How the client has selected its group. It is set only in the clone of the gate that serves that client's call.
+    selection: Selection,
     /// The node's rate limits, concurrency limits and memory budgets.
     pub(crate) admission: Arc<Admission>,
     /// Lets one call at a time enter or leave a lock's wait queue. It is keyed by the group and the hash of the lock's key.
@@ -65,7 +66,7 @@ impl<B> Clone for Gate<B> {
     fn clone(&self) -> Self {
         Self {
             backend: Arc::clone(&self.backend),
-            requested_name: self.requested_name.clone(),
+            selection: self.selection.clone(),
             admission: Arc::clone(&self.admission),
             wait_queue_permits: Arc::clone(&self.wait_queue_permits),
             outages: Arc::clone(&self.outages),
@@ -88,7 +89,7 @@ impl<B: Backend> Gate<B> {
     pub(crate) fn with_config(backend: Arc<B>, limits: &ClientLimits, config: Arc<Config>) -> Self {
         Self {
             backend,
-            requested_name: None,
+            selection: Selection::default(),
             admission: Admission::new(limits, config),
             wait_queue_permits: Arc::new(ConcurrencyLimit::new(1)),
             outages: Arc::default(),

@@ -43,6 +43,7 @@ use super::events::EventHub;
 use super::probe::Probe;
 use super::records::LocalRecords;
 use super::route::{Routes, host_of};
+use super::sole_tenant::KnownTenants;
 use super::{Backend, HeaderInfo, NodeInfo};
 use crate::access::SharedAccess;
 use crate::config::{Config, Quotas};
@@ -102,6 +103,7 @@ impl HostBackend {
             election_time,
             is_etcd_member: config.mode.member().is_some(),
         });
+        let address_book = AddressBook::open(config, &events);
         Self {
             host,
             events,
@@ -114,7 +116,7 @@ impl HostBackend {
             quotas: RwLock::new(config.quotas.clone()),
             request_timeout,
             transport,
-            address_book: AddressBook::open(config),
+            address_book,
             lease_batches: Arc::default(),
             records,
             monitor,
@@ -404,6 +406,12 @@ impl Backend for HostBackend {
 
     fn records(&self) -> &Arc<LocalRecords> {
         &self.records
+    }
+
+    fn known_tenants(&self) -> KnownTenants {
+        let catalog = self.records.read();
+        let recorded = KnownTenants::in_records(&catalog);
+        self.events.add_tenants(recorded, |group| catalog.group(group.0).is_none())
     }
 
     fn routes(&self) -> &Routes {

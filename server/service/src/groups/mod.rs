@@ -18,6 +18,7 @@ mod probe;
 pub mod records;
 pub mod route;
 pub mod snapshot_file;
+pub mod sole_tenant;
 pub mod status;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

@@ -22,6 +22,7 @@ use tokio::time::sleep;
 
 use super::backend::Backend;
 use super::records::now;
+use super::sole_tenant::KnownTenants;
 use crate::error::BackendError;
 
 /// The time between two checks of the groups that have waiting clients.
@@ -71,7 +72,8 @@ impl GroupSignal {
 
 impl OutageMonitor {
     /// Returns a signal that fires in each [`OUTAGE_CHECK_PERIOD`] while the group is out of service.
-    /// It also fires once when the group returns to service, and once when the group's name changes.
+    /// It also fires once when the group returns to service, once when the group's name changes, and once when the node learns
+    /// of a second tenant.
     pub fn alarm<B: Backend>(this: &Arc<Self>, group: GroupId, backend: &Arc<B>) -> Arc<Notify> {
         let mut state = this.state.lock();
         let entry = state.groups.entry(group).or_default();
@@ -96,6 +98,7 @@ impl OutageMonitor {
 
     /// Checks the groups until no stream waits, or the node has stopped.
     async fn watch<B: Backend>(this: Arc<Self>, backend: Weak<B>) {
+        let mut knew_several_tenants = false;
         for tick in (1..=NODE_CHECKS_PER_PERIOD).cycle() {
             sleep(OUTAGE_CHECK_PERIOD / NODE_CHECKS_PER_PERIOD).await;
             let Some(backend) = backend.upgrade() else {
@@ -106,6 +109,9 @@ impl OutageMonitor {
             if !backend.is_evicting() && !is_end_of_period {
                 continue;
             }
+            let knows_several_tenants = backend.known_tenants() == KnownTenants::Several;
+            let has_new_tenant = knows_several_tenants && !knew_several_tenants;
+            knew_several_tenants = knows_several_tenants;
             let mut state = this.state.lock();
             state.groups.retain(|&group, entry| {
                 let Some(signal) = entry.signal.upgrade() else {
@@ -115,7 +121,7 @@ impl OutageMonitor {
                 let is_out_of_service =
                     backend.check_news(group).is_err() || !backend.has_leader(group);
                 entry.record_name(backend.machine().name(group));
-                if entry.must_notify || is_out_of_service {
+                if entry.must_notify || is_out_of_service || has_new_tenant {
                     signal.notify_waiters();
                 }
                 // An outage also makes the next check notify, so that the streams are woken once more when the group is back.

@@ -24,6 +24,7 @@ use super::{Backend, HeaderInfo};
 use crate::access::SharedAccess;
 use crate::admission::{Lane, Tenant};
 use crate::error::BackendError;
+use crate::groups::sole_tenant::KnownTenants;
 
 /// The groups that exist in the backend. The first is the default group.
 pub const GROUPS: [GroupId; 2] = [GroupId(1), GroupId(7)];
@@ -228,6 +229,10 @@ impl Backend for GroupOfOne {
 
     fn has_leader(&self, _group: GroupId) -> bool {
         true
+    }
+
+    fn known_tenants(&self) -> KnownTenants {
+        KnownTenants::One(GROUPS[0])
     }
 
     fn routes(&self) -> &Routes {

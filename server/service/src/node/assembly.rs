@@ -90,6 +90,8 @@ impl Node {
         let events = Arc::new(EventHub::new(config.node).with_incarnation(log.incarnation()));
         // `events` learns which groups this node has left, and their last known members.
         events.record_left_groups(left_groups(&log, config.node));
+        // The log also describes the groups that have ended.
+        events.learn_of(log.descriptions().into_iter().map(|(group, _)| group));
         let early_tasks = spawn_early_tasks(&events, &transport);
         let host_parts = Parts {
             log: log.clone(),

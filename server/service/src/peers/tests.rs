@@ -69,6 +69,7 @@ fn responses_have_fixed_bytes() {
             name: "n".into(),
             client_urls: vec!["c".into()],
             peer_urls: vec!["p".into()],
+            serves_sole_tenant: false,
         }],
         leases: vec![LeaseResponse {
             remaining_millis: Some(0),
@@ -77,6 +78,7 @@ fn responses_have_fixed_bytes() {
         term: 4,
         health: None,
         padding: Vec::new(),
+        first_groups: Vec::new(),
     };
     let bytes = b"\xa2\x06\x1a\x08\x01\x12\x01h\x18\x03\x22\x01d\x28\x05\x32\x01g\x38\x07\x42\x01n\
         \x4a\x01c\x52\x01p\xaa\x06\x02\x08\x00\xb2\x06\x01m\xb8\x06\x04";

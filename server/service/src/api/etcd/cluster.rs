@@ -34,6 +34,7 @@ use self::reach::GroupSelection;
 use super::LINEARIZABLE;
 use crate::api::Reply;
 use crate::error::BackendError;
+use crate::config::DefaultGroup;
 use crate::groups::backend::Backend;
 use crate::groups::convert::role_of;
 use crate::groups::gate::Gate;
@@ -103,6 +104,10 @@ impl<B: Backend> ClusterService<B> {
             || self.gate.certified(request.extensions())?.is_some()
         {
             return Ok(GroupSelection::Explicit);
+        }
+        if self.gate.config().default_group == DefaultGroup::SoleTenant {
+            let group = self.gate.backend().known_tenants().sole()?;
+            return Ok(GroupSelection::SoleTenant(group));
         }
         Ok(GroupSelection::Default(self.gate.configured_default()?))
     }

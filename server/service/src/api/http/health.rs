@@ -255,7 +255,8 @@ async fn readyz<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Re
 /// Returns `None` if the check should apply to a group instead, which is the case if any of these holds:
 /// - The request selects a group.
 /// - A default group exists.
-/// - The node is not registered in a directory (the group that holds the cluster's metadata).
+/// - The node is not registered in a directory (the group that holds the cluster's metadata), and its default group has yet
+///   to be created.
 fn node_health_if_no_group<B: Backend>(
     gate: &Gate<B>,
     request: &Request,
@@ -264,10 +265,9 @@ fn node_health_if_no_group<B: Backend>(
     let catalog = gate.backend().records().read();
     let is_selected =
         gate.names_any_group(&metadata_from_query(request).ok()?, request.extensions());
-    let default = gate
-        .default_group()
-        .ok()
-        .and_then(|group| gate.find(group).ok());
+    let default = gate.default_group();
+    let refuses_default = (default.as_ref()).is_err_and(|status| status.code() == Code::InvalidArgument);
+    let default = default.ok().and_then(|group| gate.find(group).ok());
     // A group exists if the catalog lists it as not deleted, or if this node has a readable replica of it.
     let exists = |group: GroupId| {
         catalog.group(group.0).is_some_and(is_live) || gate.backend().check_local(group).is_ok()
@@ -276,7 +276,7 @@ fn node_health_if_no_group<B: Backend>(
         return None;
     }
     // The catalog has a cluster record only if the node is registered.
-    catalog.cluster().map(|_| check_node(gate))
+    (catalog.cluster().is_some() || refuses_default).then(|| check_node(gate))
 }
 
 /// Fails if a load balancer should send clients to other nodes instead.

@@ -9,8 +9,10 @@ use multiraft_engine::raft::membership::{Configuration, DataMembers, MemberRole,
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId, Term};
 use multiraft_proto::console::Leadership;
+use multiraft_server_cluster::is_directory;
 
 use super::{EventHub, GroupState};
+use crate::groups::sole_tenant::KnownTenants;
 
 impl EventHub {
     /// Returns the newest known term of a group, or `None` if it has no local replica.
@@ -41,6 +43,19 @@ impl EventHub {
     /// Returns the groups that have a local replica.
     pub(crate) fn groups(&self) -> Vec<GroupId> {
         self.node_state.lock().groups.keys().copied().collect()
+    }
+
+    /// Returns the ids of the first groups that this node has had or has been told of.
+    pub(crate) fn first_groups(&self) -> Vec<u32> {
+        let node_state = self.node_state.lock();
+        node_state.first_groups.iter().map(|group| group.0).collect()
+    }
+
+    /// Adds to `recorded` the first groups and those of the local replicas, if they pass `lacks_record`.
+    pub(crate) fn add_tenants(&self, recorded: KnownTenants, lacks_record: impl Fn(GroupId) -> bool) -> KnownTenants {
+        let node_state = self.node_state.lock();
+        let groups = node_state.first_groups.iter().chain(node_state.groups.keys());
+        recorded.and(groups.copied().filter(|group| !is_directory(group.0) && lacks_record(*group)))
     }
 
     /// Returns a value that changes whenever the result of [`Self::groups`] does.

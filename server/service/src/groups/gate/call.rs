@@ -16,11 +16,19 @@ use super::Gate;
 use crate::access::audit_refusal;
 use crate::groups::Backend;
 
+/// The parts of a call's choice of its group that may stop being true while the call runs. A choice by id has none.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Selection {
+    /// The name by which the call has selected the group.
+    pub name: Option<Arc<str>>,
+    /// Whether the call has selected no group, and has got the only tenant that the node knows.
+    pub is_sole_tenant: bool,
+}
+
 /// The group and the credentials of a call. A request carries this in its extensions, within an `Arc`.
 pub(crate) struct ResolvedCall {
     pub group: GroupId,
-    /// The name by which the call has selected the group, or `None` if it has not used a name.
-    pub name: Option<Arc<str>>,
+    pub selection: Selection,
     pub credentials: Credentials,
     is_expired: AtomicBool,
 }
@@ -52,10 +60,10 @@ impl<B: Backend> Gate<B> {
         if let Some(call) = cached.filter(|call| !call.is_expired.load(Relaxed)) {
             return Ok(Arc::clone(call));
         }
-        let (group, name) = self.authorise_group(metadata, extensions, on_refusal)?;
+        let (group, selection) = self.authorise_group(metadata, extensions, on_refusal)?;
         Ok(Arc::new(ResolvedCall {
             group,
-            name,
+            selection,
             credentials: self.credentials(metadata, extensions)?,
             is_expired: AtomicBool::new(false),
         }))

@@ -7,7 +7,7 @@
 //! entry after which the group refuses its former name, or all clients. See [`multiraft_kv::fence`].
 //!
 //! The [`Gate`] passes requests to their groups. It checks a call in these steps:
-//! 1. `enter` or `for_call` gives the call its own copy of the gate, whose field `requested_name` has the name that the client used.
+//! 1. `enter` or `for_call` gives the call its own copy of the gate, whose field `selection` has the name that the client used.
 //! 2. A read compares that name with the replica's name and fence (`may_read_locally`, `linearizable_barrier`).
 //! 3. A write carries the name through the log (`add_requested_name`), and its outcome is checked (`check_name_after_apply`).
 
@@ -21,6 +21,7 @@ use super::Gate;
 use super::counting::PendingRead;
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
+use crate::groups::sole_tenant::KnownTenants;
 
 impl<B: Backend> Gate<B> {
     /// Returns this call's own copy of the gate, the selected group, and the client's credentials. Fails if the local replica may
@@ -32,22 +33,27 @@ impl<B: Backend> Gate<B> {
         let call = self.call(request)?;
         self.check_can_serve(call.group, request.metadata())?;
         let mut gate = self.clone();
-        gate.requested_name.clone_from(&call.name);
+        gate.selection.clone_from(&call.selection);
         Ok((gate, call.group, call.credentials.clone()))
     }
 
     /// Returns only this call's own copy of the gate. The copy's reads and writes fail once the group has lost the requested name.
     pub(crate) fn for_call<T>(&self, request: &Request<T>) -> Result<Self, Status> {
-        let requested_name = self.call(request)?.name.clone();
+        let selection = self.call(request)?.selection.clone();
         Ok(Self {
-            requested_name,
+            selection,
             ..self.clone()
         })
     }
 
     /// Returns the name by which this call has selected its group.
     pub(crate) fn requested_name(&self) -> Option<&str> {
-        self.requested_name.as_deref()
+        self.selection.name.as_deref()
+    }
+
+    /// Whether this call has got the node's only tenant, and the node has learned of another one since.
+    pub(crate) fn has_lost_sole_tenant(&self) -> bool {
+        self.selection.is_sole_tenant && self.backend.known_tenants() == KnownTenants::Several
     }
 
     pub(crate) fn has_fence(&self, group: GroupId) -> bool {
@@ -68,7 +74,7 @@ impl<B: Backend> Gate<B> {
     /// directory's leader cannot trust a name, because the name may belong to another group by now.
     pub(super) fn may_read_locally(&self, group: GroupId) -> bool {
         let records = self.backend.records();
-        let is_name_current = self.requested_name.is_none()
+        let is_name_current = self.selection.name.is_none()
             || !records.is_enrolled()
             || records.recent_leader_contact().is_some();
         is_name_current && self.check_name_and_fence(group).is_ok()
@@ -110,7 +116,7 @@ impl<B: Backend> Gate<B> {
     ) -> Result<(), Status> {
         if matches!(outcome.result, Err(Refusal::Renamed)) {
             Err(fence_error(group))
-        } else if self.requested_name.is_some()
+        } else if self.selection.name.is_some()
             && !self.has_fence(group)
             && self.check_name_and_fence(group).is_err()
         {

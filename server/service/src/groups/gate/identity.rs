@@ -1,7 +1,8 @@
 //! Identifies a request's client and group, and checks that the client may access that group.
 //!
 //! A request can select its group by its port, its metadata or its host name. A client's certificate can also name a group, and
-//! then restricts the client to that group. A request that selects no group goes to the node's default group.
+//! then restricts the client to that group. A request that selects no group goes to the node's default group: that of
+//! `--default-group`, or else the [only tenant](crate::groups::sole_tenant) that the node knows.
 //!
 //! The main method is `authorise_group`:
 //! 1. `group_of_certificate` finds the group to which the certificate is restricted, if any (the *certified* group).
@@ -25,19 +26,21 @@ use std::sync::Arc;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_kv::Credentials;
 use multiraft_server_client::refusal::{Advice, with_missing_group};
-use multiraft_server_client::{GROUP_METADATA, GroupRef};
+use multiraft_server_client::GroupRef;
 use multiraft_server_cluster::internal::names;
 use multiraft_server_cluster::{is_directory, is_live};
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Status};
 
 use super::Gate;
+use super::call::Selection;
 use crate::access::certificate::{ClientCertificate, ClientNames};
 use crate::access::{audit_refusal, unidentified_error};
-use crate::config::Role;
+use crate::config::{DefaultGroup, Role};
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::route::DedicatedPort;
+use crate::groups::sole_tenant::{ForSoleTenant, no_group_error};
 
 /// A group, and the name by which a certificate or a request has selected it. The name is `None` if only the id was given.
 type SelectedGroup = (GroupId, Option<Arc<str>>);
@@ -68,7 +71,7 @@ impl<B: Backend> Gate<B> {
         metadata: &MetadataMap,
         extensions: &Extensions,
         on_refusal: impl FnOnce(),
-    ) -> Result<SelectedGroup, Status> {
+    ) -> Result<(GroupId, Selection), Status> {
         let certified = self.group_of_certificate(extensions)?;
         // The node's access rules apply to an identified client whose certificate is not restricted to one group.
         if let (None, Some(access), Some(names)) = (
@@ -92,7 +95,7 @@ impl<B: Backend> Gate<B> {
         match self.check_role(extensions, Role::Read) {
             Ok(()) => self
                 .select_group(None, metadata, extensions)
-                .map(|(group, _name)| group),
+                .map(|(group, _selection)| group),
             Err(_) => self.group_of(metadata, extensions),
         }
     }
@@ -107,11 +110,18 @@ impl<B: Backend> Gate<B> {
         certified: Option<SelectedGroup>,
         metadata: &MetadataMap,
         extensions: &Extensions,
-    ) -> Result<SelectedGroup, Status> {
+    ) -> Result<(GroupId, Selection), Status> {
+        // The node that has forwarded this call knows one tenant. This node may know more.
+        let is_for_sole_tenant = extensions.get::<ForSoleTenant>().is_some();
+        if is_for_sole_tenant {
+            self.backend.known_tenants().sole()?;
+        }
         let named = self.requested_group(metadata, extensions)?;
         let named = named
             .map(|named| self.resolve_group_ref(named))
             .transpose()?;
+        let is_sole_tenant = is_for_sole_tenant
+            || (certified.is_none() && named.is_none() && self.config().default_group == DefaultGroup::SoleTenant);
         let (group, name) = match (certified, named) {
             (None, None) => self.resolve_group_ref(self.default_group()?)?,
             (None, Some(choice)) | (Some(choice), None) => choice,
@@ -138,7 +148,7 @@ impl<B: Backend> Gate<B> {
                 )));
                 Err(with_missing_group(status, &GroupRef::Id(group)))
             }
-            Some(_) | None => Ok((group, name)),
+            Some(_) | None => Ok((group, Selection { name, is_sole_tenant })),
         }
     }
 
@@ -190,14 +200,14 @@ impl<B: Backend> Gate<B> {
         })
     }
 
-    /// Returns the value of `--default-group`. Fails if that is `none`.
+    /// Returns the value of `--default-group`, or else the node's only tenant. Fails if there is no such group.
     pub(crate) fn configured_default(&self) -> Result<GroupRef, Status> {
-        self.config().default_group.clone().ok_or_else(|| {
-            Status::invalid_argument(format!(
-                "multiraft: the request selects no group, and this node has no default: use the group's port or host name, or \
-                 metadata {GROUP_METADATA}"
-            ))
-        })
+        match (self.mode().sole_group(), &self.config().default_group) {
+            (Some(group), _) => Ok(GroupRef::Id(group)),
+            (None, DefaultGroup::Named(group)) => Ok(group.clone()),
+            (None, DefaultGroup::SoleTenant) => self.backend.known_tenants().sole().map(GroupRef::Id),
+            (None, DefaultGroup::None) => Err(no_group_error("has no default")),
+        }
     }
 
     /// Returns every reference to a group in a request and in its client's certificate, unresolved. If there is none, returns the

@@ -4,17 +4,20 @@
 //! therefore give the address of a member that is down, even after this node restarts. The file is a cache: without it, a node
 //! learns the addresses again from its running peers.
 //!
+//! The requests, the responses and the file also have the first two groups that a node knows. A node without a directory thus learns
+//! that its cluster has [several tenants](crate::groups::sole_tenant), even if it hosts only one.
+//!
 //! The protocol's fields for the address book are named `directory`. They are unrelated to the cluster's metadata group of that name.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use multiraft_engine::traits::PeerAddress;
-use multiraft_engine::types::NodeId;
+use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::peer::{Entry, PeerRequest, PeerResponse};
 use multiraft_server_client::GroupRef;
 use multiraft_transport::TcpTransport;
@@ -23,8 +26,9 @@ use tokio::task::JoinSet;
 
 use super::HostBackend;
 use super::peers::inquire;
-use crate::config::Config;
+use crate::config::{Config, DefaultGroup};
 use crate::groups::checked_file;
+use crate::groups::events::EventHub;
 
 /// The file in the data directory. It holds an encoded [`PeerResponse`], followed by its CRC-32.
 const FILE: &str = "client-addresses";
@@ -49,10 +53,11 @@ fn own_entry(config: &Config) -> Entry {
         node: config.node.get(),
         domains: config.group_domains.clone(),
         default_group: config.default_group_id().0,
+        serves_sole_tenant: config.default_group == DefaultGroup::SoleTenant,
         port_offset: config.group_port_offset.into(),
         ..Entry::default()
     };
-    if let Some(GroupRef::Name(name)) = &config.default_group {
+    if let DefaultGroup::Named(GroupRef::Name(name)) = &config.default_group {
         entry.default_name.clone_from(name);
     }
     // A node that runs in place of an etcd member also advertises that member's name and URLs.
@@ -74,15 +79,17 @@ pub(super) struct AddressBook {
 }
 
 impl AddressBook {
-    pub fn open(config: &Config) -> Self {
+    /// Reads the file, and passes its groups to `events`.
+    pub fn open(config: &Config, events: &EventHub) -> Self {
         let path = config.data_dir.join(FILE);
-        let stored = checked_file::read(&path).map(|stored: PeerResponse| stored.directory);
-        let entries = stored.unwrap_or_else(|error| {
+        let stored = checked_file::read(&path).unwrap_or_else(|error| {
             if error.kind() != ErrorKind::NotFound {
                 tracing::warn!(path = %path.display(), %error, "the client addresses of peers are learned again");
             }
-            Vec::new()
+            PeerResponse::default()
         });
+        events.learn_of(stored.first_groups.into_iter().map(GroupId));
+        let entries = stored.directory;
         Self {
             own: own_entry(config),
             peers: Mutex::new(entries.into_iter().map(|e| (e.node, e)).collect()),
@@ -141,13 +148,23 @@ impl AddressBook {
         }
     }
 
-    /// Writes the file if the entries differ from `saved_entries`, which holds the entries of the last write.
-    async fn save(&self, saved_entries: &mut Vec<Entry>) -> io::Result<()> {
-        let entries: Vec<Entry> = self.peers.lock().values().cloned().collect();
-        if entries != *saved_entries {
-            let (path, copy) = (self.path.clone(), entries.clone());
-            tokio::task::spawn_blocking(move || write(&path, copy)).await??;
-            *saved_entries = entries;
+    /// Returns the message for the file.
+    fn contents(&self, first_groups: Vec<u32>) -> PeerResponse {
+        PeerResponse {
+            directory: self.peers.lock().values().cloned().collect(),
+            first_groups,
+            ..PeerResponse::default()
+        }
+    }
+
+    /// Writes the file if its contents would differ from `saved`, which holds those of the last write. A node without peers has no
+    /// file, because its log has all groups that it knows.
+    async fn save(&self, first_groups: Vec<u32>, saved: &mut PeerResponse) -> io::Result<()> {
+        let contents = self.contents(first_groups);
+        if contents != *saved && !contents.directory.is_empty() {
+            let (path, copy) = (self.path.clone(), contents.clone());
+            tokio::task::spawn_blocking(move || checked_file::write(&path, &copy)).await??;
+            *saved = contents;
         }
         Ok(())
     }
@@ -172,28 +189,37 @@ impl HostBackend {
         })
     }
 
+    /// Notes the groups that a peer knows. An enrolled node ignores them, because the records tell which of them share a tenant.
+    pub(super) fn learn_from_peer(&self, groups: &[u32]) {
+        if !self.records.is_enrolled() {
+            self.events.learn_of(groups.iter().copied().map(GroupId));
+        }
+    }
+
     /// Keeps the address book and its file up to date, until the future is dropped.
     pub(crate) async fn maintain_address_book(&self) {
         let transport = &self.transport;
         let (book, mut requests) = (&self.address_book, JoinSet::new());
-        let mut saved_entries = book.peers.lock().values().cloned().collect();
+        let mut saved = book.contents(Vec::new());
         let mut last_save_succeeded = true;
         loop {
             tokio::select! {
                 connected = self.events.take_newly_connected() => {
                     book.record_addresses(transport);
                     for (node, address) in connected {
-                        requests.spawn(request_address_book(Arc::clone(transport), node, address));
+                        let groups = self.events.first_groups();
+                        requests.spawn(request_address_book(Arc::clone(transport), node, address, groups));
                     }
                 }
                 Some(outcome) = requests.join_next() => if let Ok(Some((node, response))) = outcome {
+                    self.learn_from_peer(&response.first_groups);
                     book.record_response(node, response);
                 },
                 // The failed write is repeated below.
                 () = tokio::time::sleep(RETRY_INTERVAL), if !last_save_succeeded => {}
             }
             book.prune(transport);
-            let result = book.save(&mut saved_entries).await;
+            let result = book.save(self.events.first_groups(), &mut saved).await;
             // Only the first of several consecutive failures is logged.
             if last_save_succeeded && let Err(error) = &result {
                 tracing::warn!(path = %book.path.display(), %error, "the client addresses of peers are not saved");
@@ -208,9 +234,11 @@ async fn request_address_book(
     transport: Arc<TcpTransport>,
     node: NodeId,
     address: PeerAddress,
+    first_groups: Vec<u32>,
 ) -> Option<(NodeId, PeerResponse)> {
     let request = PeerRequest {
         directory: true,
+        first_groups,
         ..PeerRequest::default()
     };
     let mut pause = FIRST_RETRY_PAUSE;
@@ -223,13 +251,4 @@ async fn request_address_book(
         pause *= 2;
     }
     None
-}
-
-/// Writes an address book to the file.
-fn write(path: &Path, directory: Vec<Entry>) -> io::Result<()> {
-    let response = PeerResponse {
-        directory,
-        ..PeerResponse::default()
-    };
-    checked_file::write(path, &response)
 }

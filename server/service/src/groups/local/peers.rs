@@ -100,7 +100,9 @@ impl HostBackend {
         response.padding = padding_for(request);
         // The field `directory` holds the address book, which lists the address at which each node serves clients.
         if request.directory {
+            self.learn_from_peer(&request.first_groups);
             response.directory = self.address_book.entries();
+            response.first_groups = self.events.first_groups();
         }
         let requested_group = GroupId(request.members_of);
         // Only a replica with a usable state (`is_ready`) reports its group's members.

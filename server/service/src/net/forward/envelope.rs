@@ -16,6 +16,7 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::groups::gate::NEEDS_LEADER;
 use crate::groups::route::{Authority, DedicatedPort};
+use crate::groups::sole_tenant::ForSoleTenant;
 use crate::methods::is_group_page;
 
 /// The headers in which clients send tokens.
@@ -30,6 +31,8 @@ pub(super) const AUTHORITY: &str = "multiraft-authority";
 pub(super) const DIRECTORY: &str = "multiraft-directory";
 /// Present if the client has connected to a port that is dedicated to the group.
 pub(super) const DEDICATED_PORT: &str = "multiraft-own-port";
+/// Present if the client has selected no group, and the sender has chosen the only tenant that it knows.
+pub(super) const SOLE_TENANT: &str = "multiraft-sole-tenant";
 
 /// The overhead of a header, in addition to its name and value (RFC 9113 §6.5.2).
 const FIELD_OVERHEAD_BYTES: usize = 32;
@@ -75,10 +78,12 @@ impl Credentials {
         }
         let authority = head.extensions.get().map(|Authority(name)| name.clone());
         let dedicated_port_flag = head.extensions.get().map(|DedicatedPort(_)| "1".to_owned());
+        let sole_tenant_flag = head.extensions.get().map(|ForSoleTenant| "1".to_owned());
         for (name, text) in [
             (GROUP_METADATA, group.map(ToString::to_string)),
             (CLIENT, Some(self.from.to_string())),
             (AUTHORITY, authority),
+            (SOLE_TENANT, sole_tenant_flag),
             (DEDICATED_PORT, dedicated_port_flag),
         ] {
             if let Some(text) = text {

@@ -29,7 +29,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tonic::Status;
 
-use super::envelope::{AUTHORITY, CERTIFICATE, DEDICATED_PORT, DIRECTORY};
+use super::envelope::{AUTHORITY, CERTIFICATE, DEDICATED_PORT, DIRECTORY, SOLE_TENANT};
 use super::{DECLINED, Forwarder, LAST_RESORT, LEADS, SICK, with_flag, with_metadata};
 use crate::access::Principal;
 use crate::access::certificate::ClientCertificate;
@@ -37,6 +37,7 @@ use crate::error::BackendError;
 use crate::groups::Backend;
 use crate::groups::gate::call::ResolvedCall;
 use crate::groups::route::{Authority, DedicatedPort};
+use crate::groups::sole_tenant::ForSoleTenant;
 use crate::methods::{Kind, Method, is_group_page};
 
 /// How long a verified certificate chain stays cached, unless the node's CAs or revocation lists change.
@@ -123,6 +124,9 @@ impl Forwarder {
         // A call that names no group does not depend on any replica.
         if !method.is_etcd_api() && !request.headers().contains_key(GROUP_METADATA) {
             return Ok(None);
+        }
+        if request.headers().contains_key(SOLE_TENANT) {
+            request.extensions_mut().insert(ForSoleTenant);
         }
         let group = with_metadata(request, |metadata, extensions| {
             if is_page {

@@ -25,6 +25,7 @@ use super::{ForwardTarget, Forwarder, Protocol, Route, with_metadata};
 use crate::config::Role;
 use crate::error::BackendError;
 use crate::groups::route::{DedicatedPort, metadata_from_query};
+use crate::groups::sole_tenant::ForSoleTenant;
 use crate::methods::{Method, is_group_page};
 
 impl Forwarder {
@@ -46,7 +47,8 @@ impl Forwarder {
         if protocol == Protocol::HttpPage {
             return Ok(self.route_page(request));
         }
-        with_metadata(request, |metadata, extensions| {
+        let mut is_sole_tenant = false;
+        let target = with_metadata(request, |metadata, extensions| {
             if !method.is_etcd_api() {
                 return self.route_to_node(metadata, extensions, method);
             }
@@ -54,11 +56,16 @@ impl Forwarder {
                 let reason = "this node is not enrolled yet".to_owned();
                 return Err(BackendError::Unfit(reason).into());
             }
-            let local_lookup = self
-                .resolve_without_audit(metadata, extensions)
-                .map(|call| call.group);
+            let call = self.resolve_without_audit(metadata, extensions);
+            is_sole_tenant = call.as_ref().is_ok_and(|call| call.selection.is_sole_tenant);
+            let local_lookup = call.map(|call| call.group);
             Ok(self.route_to_group(local_lookup, metadata, extensions, method))
-        })
+        })?;
+        // The forwarded call names its group, so the receiver must be told that the client has not.
+        if is_sole_tenant && target.is_some() {
+            request.extensions_mut().insert(ForSoleTenant);
+        }
+        Ok(target)
     }
 
     /// Routes a request for an HTTP page. Only a group's health and metrics pages are forwarded.

@@ -1,7 +1,7 @@
 //! Builds the client URLs for etcd's `MemberList`: the address at which a client reaches its group on another node.
 //!
 //! A node hosts many Raft groups, and each of them looks like a separate etcd cluster. A client that selects no group gets the node's
-//! `--default-group`.
+//! `--default-group`, or else its only tenant.
 //!
 //! A client may replace its endpoints with those of `MemberList`, as `Sync` of etcd's Go client does. Each listed address must
 //! therefore select the client's group on that member. Otherwise:
@@ -26,6 +26,7 @@
 
 use std::net::IpAddr;
 
+use multiraft_engine::types::GroupId;
 use multiraft_proto::peer::Entry;
 use multiraft_server_client::GroupRef;
 
@@ -40,6 +41,8 @@ pub(super) enum GroupSelection {
     Explicit,
     /// The client selected nothing, and so uses the queried node's default group, which is this value.
     Default(GroupRef),
+    /// The client selected nothing, and so uses the only tenant that the queried node knows.
+    SoleTenant(GroupId),
     /// By the group's own port. The value is `None` if the group has lost that port since the client connected.
     Port(Option<u16>),
     /// By a host name.
@@ -62,8 +65,9 @@ impl GroupSelection {
         let peer_has_default = peer.default_group != 0 || !peer.default_name.is_empty();
         // Each arm either returns the address, or yields the parts of a host name that selects the group.
         let (label, shared_domain) = match self {
-            // In the first two arms, the peer may have another default group, so a host name must select the client's group.
-            Self::Default(GroupRef::Id(group))
+            Self::SoleTenant(_) if peer.serves_sole_tenant => return Some(address.to_string()),
+            // In the next two arms, the peer may have another default group, so a host name must select the client's group.
+            Self::Default(GroupRef::Id(group)) | Self::SoleTenant(group)
                 if peer_has_default && peer.default_group != group.0 =>
             {
                 (format!("g{group}"), None)
@@ -76,7 +80,7 @@ impl GroupSelection {
                 return Some(address.to_string());
             }
             // The peer's advertised address needs no change.
-            Self::Explicit | Self::Default(_) => return Some(address.to_string()),
+            Self::Explicit | Self::Default(_) | Self::SoleTenant(_) => return Some(address.to_string()),
             Self::Host {
                 label,
                 shared_domain,
