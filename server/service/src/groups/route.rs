@@ -11,6 +11,8 @@
 //!
 //! A host name selects a group only within a *group domain* (`--group-domain`). In these examples that domain is `localhost`.
 
+use std::net::IpAddr;
+
 use multiraft_engine::types::GroupId;
 use multiraft_server_client::{GROUP_METADATA, GroupRef};
 use tonic::codegen::http;
@@ -24,6 +26,10 @@ pub struct Authority(pub String);
 /// Marks a request that arrived at a group's dedicated port. It is stored in the request's extensions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct DedicatedPort(pub GroupId);
+
+/// Marks a request that another node has forwarded. That node has checked its host name. It is stored in the request's extensions.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Forwarded;
 
 /// The rules by which a request selects its group.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,6 +82,31 @@ impl Routes {
              with `--api-advertise {host}` if it is this node, or send metadata {GROUP_METADATA}",
             &label[1..]
         )))
+    }
+
+    /// Whether a host is an IP address, `localhost` or this node's name. DNS rebinding can point any other name at this node, after
+    /// which the scripts of a foreign web page can read the node's responses.
+    pub(crate) fn is_own_host(&self, host: &str) -> bool {
+        host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+            || host == "localhost"
+            || host.eq_ignore_ascii_case(&self.own)
+    }
+
+    /// Refuses a request for a group's page under a host name that is neither [this node's](Self::is_own_host) nor in a group domain.
+    /// A request without a host name is from no browser.
+    pub(crate) fn check_page_host(&self, extensions: &Extensions) -> Result<(), Status> {
+        let Some(Authority(authority)) = extensions.get() else {
+            return Ok(());
+        };
+        let host = host_of(authority);
+        let host = host.strip_suffix('.').unwrap_or(host);
+        let is_in = |domain: &String| host.eq_ignore_ascii_case(domain) || strip_domain(host, domain).is_some();
+        if self.is_own_host(host) || self.domains.iter().any(is_in) {
+            return Ok(());
+        }
+        Err(Status::permission_denied(
+            "ask for a group's page by the node's IP address, or give the node this name with `serve --api-advertise`",
+        ))
     }
 
     /// Returns the group that a host name selects, if any.

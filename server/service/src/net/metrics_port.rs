@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::response::Response;
 use futures_util::FutureExt;
-use hyper::Uri;
+use hyper::Request;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
@@ -33,7 +33,7 @@ pub(crate) async fn serve<F: Future<Output = Response> + Send + 'static>(
     listener: Bound,
     certificates: Option<Certificates>,
     tenants: Arc<Tenants>,
-    handler: impl Fn(Uri) -> F + Clone + Send + 'static,
+    handler: impl Fn(Request<()>) -> F + Clone + Send + 'static,
 ) {
     let mut port = Listener::new(
         listener,
@@ -47,8 +47,8 @@ pub(crate) async fn serve<F: Future<Output = Response> + Send + 'static>(
         // Remove the tasks of finished connections.
         while connections.try_join_next().is_some() {}
         let handler = handler.clone();
-        let service = service_fn(move |request: hyper::Request<_>| {
-            handler(request.uri().clone()).map(Ok::<_, Infallible>)
+        let service = service_fn(move |request: Request<_>| {
+            handler(request.map(drop)).map(Ok::<_, Infallible>)
         });
         // A TLS client may have negotiated HTTP/2.
         let mut builder = Builder::new(TokioExecutor::new());

@@ -4,7 +4,6 @@
 //! The files contain no cluster data. Each call passes the same audit as a gRPC call, and the same check of the client's role on the
 //! node (`Read`, `Write` or `Operate`).
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::Router;
@@ -119,9 +118,7 @@ fn check_origin(node: &NodeParts, head: &Parts) -> Result<(), Status> {
         .extensions
         .get()
         .map_or("", |Authority(authority)| host_of(authority));
-    let is_own_host = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
-        || host == "localhost"
-        || host.eq_ignore_ascii_case(host_of(&node.about.api_address));
+    let is_own_host = node.gate.backend().routes().is_own_host(host);
     // `access()` is `Some` if clients must authenticate.
     if is_own_host || node.about.has_tls || node.gate.backend().access().is_some() {
         return Ok(());

@@ -33,28 +33,22 @@ const METHODS: MethodFilter = MethodFilter::GET.or(MethodFilter::OPTIONS);
 
 /// Returns the routes of the pages, which reach groups through `gate`.
 pub fn router<B: Backend>(gate: Gate<B>, metrics: Arc<Metrics>) -> Router {
-    let metrics_page =
-        async move |State(gate): State<Gate<B>>, request: Request| match metrics_scope(
-            &gate, &request,
-        ) {
+    let metrics_page = async move |State(gate): State<Gate<B>>, request: Request| {
+        match metrics_scope(&gate, &request) {
             Ok(MetricsScope::Group {
                 group,
                 includes_node_series,
             }) => metrics.group_page(group, includes_node_series).await,
             Ok(MetricsScope::Node) => metrics.page().await,
-            Err(status)
-                if matches!(
-                    status.code(),
-                    Code::PermissionDenied | Code::Unauthenticated
-                ) =>
-            {
+            Ok(MetricsScope::NodeAlone) => metrics.page_without_group().await,
+            Ok(MetricsScope::ForeignHost(refusal)) => forbidden(&refusal),
+            Err(status) if matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated) => {
                 audit_refusal(request.uri().path(), request.extensions());
                 StatusCode::FORBIDDEN.into_response()
             }
-            Err(status) => {
-                (StatusCode::NOT_FOUND, format!("{}\n", status.message())).into_response()
-            }
-        };
+            Err(status) => (StatusCode::NOT_FOUND, format!("{}\n", status.message())).into_response(),
+        }
+    };
     Router::new()
         .route("/version", on(METHODS, version))
         .route("/health", on(METHODS, health::<B>))
@@ -97,7 +91,12 @@ impl<'a> Query<'a> {
 
 /// The metrics page that a request gets.
 enum MetricsScope {
+    /// The node's page, with the series of the default group.
     Node,
+    /// The node's page, without the series of any group.
+    NodeAlone,
+    /// No page, because the request selects a group under a foreign host name.
+    ForeignHost(Status),
     Group {
         group: GroupId,
         /// Whether the page also has the node's own series, which describe all its groups.
@@ -115,6 +114,13 @@ fn metrics_scope<B: Backend>(gate: &Gate<B>, request: &Request) -> Result<Metric
     let is_selected = gate
         .requested_group(&metadata, extensions)
         .is_ok_and(|group_ref| group_ref.is_some());
+    if let Err(refusal) = gate.check_page_host(request) {
+        return Ok(if is_selected || !metadata.is_empty() {
+            MetricsScope::ForeignHost(refusal)
+        } else {
+            MetricsScope::NodeAlone
+        });
+    }
     let role_check = gate.check_role(extensions, Role::Read);
     let includes_node_series = role_check.is_ok() && extensions.get::<DedicatedPort>().is_none();
     match role_check {
@@ -301,7 +307,13 @@ fn check_not_stuck<B: Backend>(gate: &Gate<B>) -> Result<(), Status> {
 
 /// Returns the group that the query, the port or the host name selects, or else the default group.
 fn group_of<B: Backend>(gate: &Gate<B>, request: &Request) -> Result<GroupId, Status> {
+    gate.check_page_host(request)?;
     gate.group_of_page(&metadata_from_query(request)?, request.extensions())
+}
+
+/// Returns the response to a request that may not see a group's page.
+pub(super) fn forbidden(refusal: &Status) -> Response {
+    (StatusCode::FORBIDDEN, format!("{}\n", refusal.message())).into_response()
 }
 
 fn as_text(health: Result<(), Status>) -> Response {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use axum::http::{StatusCode, Uri, header};
+use axum::http::{Request, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::future::OptionFuture;
 use multiraft_engine::shard::GroupSummary;
@@ -30,10 +30,13 @@ use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
+use tonic::Status;
 
 use super::health;
+use crate::access::Principal;
 use crate::access::tls::Certificates;
-use crate::config::is_near_quota;
+use crate::config::{Role, is_near_quota};
+use crate::groups::route::{group_in_query, keep_authority};
 use crate::groups::{Backend, NodeParts};
 use crate::net::metrics_port;
 use crate::telemetry::calls::CallMetrics;
@@ -70,10 +73,19 @@ impl Metrics {
         let default_group_series =
             OptionFuture::from(self.default_group().map(|group| self.etcd_series(group)));
         let etcd = default_group_series.await.flatten().map(|(etcd, _)| etcd);
+        self.node_page(etcd.unwrap_or_default()).await
+    }
+
+    /// Returns the node's page for a client that may not see the default group's series.
+    pub(super) async fn page_without_group(&self) -> Response {
+        self.node_page(Registry::default()).await
+    }
+
+    /// Returns the node's page, with these series of the default group.
+    async fn node_page(&self, etcd: Registry) -> Response {
         let mut calls = Registry::default();
         self.calls.register(&mut calls);
-        self.page_with_node_series(vec![etcd.unwrap_or_default(), calls])
-            .await
+        self.page_with_node_series(vec![etcd, calls]).await
     }
 
     /// Returns the default group, if this node has a replica of it.
@@ -139,6 +151,28 @@ impl Metrics {
         )
     }
 
+    /// Checks that a client of the metrics port may see a group's series, and learn whether a group has a name.
+    ///
+    /// The port takes no certificate, so on a node with access rules the client needs the token of a reader. On any other node, the
+    /// port is as open as the API, and only foreign host names are refused. A node that acts as an etcd member has etcd's open pages.
+    fn check_sees_groups(&self, request: &mut Request<()>) -> Result<(), Status> {
+        let gate = &self.node.gate;
+        if gate.mode().member().is_some() {
+            return Ok(());
+        }
+        let Some(access) = gate.backend().access() else {
+            keep_authority(request);
+            return gate.backend().routes().check_page_host(request.extensions());
+        };
+        let identified = Principal::new(Some(access.clone()), None).identify(request);
+        let checked = identified.and_then(|()| gate.check_role(request.extensions(), Role::Read));
+        checked.map_err(|_| {
+            Status::permission_denied(
+                "a group's page needs a reader: send its token, or use the API port with its certificate",
+            )
+        })
+    }
+
     /// Serves a request on the metrics port.
     ///
     /// A node is alive (`/livez`) unless it needs a restart. A node is ready (`/readyz`) once it has caught up after its start, as
@@ -146,9 +180,14 @@ impl Metrics {
     ///
     /// `?group=` selects a group's metrics or health. Without this parameter, `/health` reports on the default group if this node
     /// has a replica of that group, and otherwise on the node.
-    async fn respond(&self, uri: &Uri) -> Response {
+    async fn respond(&self, mut request: Request<()>) -> Response {
+        let sees_groups = self.check_sees_groups(&mut request);
+        let uri = request.uri();
         let (gate, query) = (&self.node.gate, health::Query::of(uri));
-        let group_ref = crate::groups::route::group_in_query(uri);
+        let group_ref = group_in_query(uri);
+        if let (Some(_), Err(refusal)) = (group_ref, &sees_groups) {
+            return health::forbidden(refusal);
+        }
         let group = group_ref.map(|group_ref| {
             group_ref
                 .parse()
@@ -165,7 +204,8 @@ impl Metrics {
         let selected_group = group.or(sole_group);
         match (uri.path(), selected_group, self.default_group()) {
             ("/metrics", Some(group), _) => self.group_page(group, sole_group.is_some()).await,
-            ("/metrics", None, _) => self.page().await,
+            ("/metrics", None, _) if sees_groups.is_ok() => self.page().await,
+            ("/metrics", None, _) => self.page_without_group().await,
             ("/health", Some(group), _) | ("/health", None, Some(group)) => {
                 health::group_health(gate, Ok(group), query).await
             }
@@ -444,9 +484,9 @@ pub(crate) async fn serve_with(
     metrics: Arc<Metrics>,
 ) {
     let tenants = Arc::clone(metrics.node.gate.tenants());
-    metrics_port::serve(listener, certificates, tenants, move |uri| {
+    metrics_port::serve(listener, certificates, tenants, move |request| {
         let metrics = Arc::clone(&metrics);
-        async move { metrics.respond(&uri).await }
+        async move { metrics.respond(request).await }
     })
     .await;
 }

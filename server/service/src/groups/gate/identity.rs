@@ -29,6 +29,7 @@ use multiraft_server_client::refusal::{Advice, with_missing_group};
 use multiraft_server_client::GroupRef;
 use multiraft_server_cluster::internal::names;
 use multiraft_server_cluster::{is_directory, is_live};
+use tonic::codegen::http;
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Status};
 
@@ -39,7 +40,7 @@ use crate::access::{audit_refusal, unidentified_error};
 use crate::config::{DefaultGroup, Role};
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
-use crate::groups::route::DedicatedPort;
+use crate::groups::route::{DedicatedPort, Forwarded, group_in_query};
 use crate::groups::sole_tenant::{ForSoleTenant, no_group_error};
 
 /// A group, and the name by which a certificate or a request has selected it. The name is `None` if only the id was given.
@@ -83,6 +84,23 @@ impl<B: Backend> Gate<B> {
             allowed.inspect_err(|_| on_refusal())?;
         }
         self.select_group(certified, metadata, extensions)
+    }
+
+    /// Checks the host name of a request that shows a group's metrics, or tells whether a group has a name. Call it before that name
+    /// is looked up.
+    ///
+    /// TLS or access rules make the check unnecessary, as for the console. A node that acts as an etcd member has etcd's open pages.
+    pub(crate) fn check_page_host<T>(&self, request: &http::Request<T>) -> Result<(), Status> {
+        let (uri, extensions) = (request.uri(), request.extensions());
+        let shows_group = uri.path() == "/metrics" || group_in_query(uri).is_some();
+        let is_exempt = self.config().tls.is_some()
+            || self.backend.access().is_some()
+            || self.mode().member().is_some()
+            || extensions.get::<Forwarded>().is_some();
+        if shows_group && !is_exempt {
+            return self.backend.routes().check_page_host(extensions);
+        }
+        Ok(())
     }
 
     /// Returns the group of an HTTP request for a health or metrics page. A client with any role on the node may ask about any group.

@@ -36,7 +36,7 @@ use crate::access::certificate::ClientCertificate;
 use crate::error::BackendError;
 use crate::groups::Backend;
 use crate::groups::gate::call::ResolvedCall;
-use crate::groups::route::{Authority, DedicatedPort};
+use crate::groups::route::{Authority, DedicatedPort, Forwarded};
 use crate::groups::sole_tenant::ForSoleTenant;
 use crate::methods::{Kind, Method, is_group_page};
 
@@ -120,6 +120,9 @@ impl Forwarder {
             .and_then(|name| name.to_str().ok());
         if let Some(name) = authority.map(str::to_owned) {
             request.extensions_mut().insert(Authority(name));
+        }
+        if is_page {
+            request.extensions_mut().insert(Forwarded);
         }
         // A call that names no group does not depend on any replica.
         if !method.is_etcd_api() && !request.headers().contains_key(GROUP_METADATA) {

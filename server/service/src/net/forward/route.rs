@@ -75,6 +75,7 @@ impl Forwarder {
             return None;
         }
         let gate = &self.node.gate;
+        gate.check_page_host(request).ok()?;
         let metadata = metadata_from_query(request).ok()?;
         let extensions = request.extensions();
         let names_any_group = gate.names_any_group(&metadata, extensions);
