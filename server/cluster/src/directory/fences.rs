@@ -1,11 +1,11 @@
-//! Prevents two groups from serving clients under the same name.
+//! Prevents two groups from serving clients under the same name or port.
 //!
 //! The directory (the cluster's metadata group) keeps a record of each group, with its name. A node's copy of the records may be
 //! stale, so a changed record alone does not stop a group from serving under its former name.
 //!
 //! The group therefore commits the change to its own log, in an entry that is called a *fence*. After that entry, the group refuses
 //! calls under its former name. Until the fence is committed, the record lists the fence as `pending`, and the directory gives the name
-//! to no other group.
+//! to no other group. The same holds for a port.
 //!
 //! The fence of a group that is deleted, or that a restored group replaces, also *seals* it: the group then refuses all clients.
 //!
@@ -18,7 +18,7 @@ use tonic::Status;
 
 use super::Directory;
 use super::groups::to_tombstone;
-use crate::record::{is_sealed, label};
+use crate::record::{is_sealed, label, port};
 use crate::{Change, is_live, list, members};
 
 /// Whether a change of a group's record waits for the group's fence.
@@ -49,6 +49,18 @@ pub(super) fn without_pending_fence(mut group: GroupRecord) -> GroupRecord {
         Some(pending) if pending.purges => to_tombstone(group),
         Some(_) | None => group,
     }
+}
+
+/// Gives the record `new` a pending fence if its port differs from that in `old`, and reserves the former port until then.
+///
+/// The change needs no quorum. A group that cannot log it only keeps its former port from other groups.
+pub(super) fn fence_port_change(old: &GroupRecord, new: &mut GroupRecord) {
+    if port(old) == port(new) {
+        return;
+    }
+    let reserved = &mut new.pending.get_or_insert_default().ports;
+    let former = port(old).map(u32::from);
+    reserved.extend(former.filter(|former| !reserved.contains(former)));
 }
 
 impl Directory {

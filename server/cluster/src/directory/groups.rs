@@ -27,7 +27,7 @@ use multiraft_server_client::refusal::Advice;
 use tonic::Status;
 
 use super::authorities::update_authorities;
-use super::fences::Fencing;
+use super::fences::{Fencing, fence_port_change};
 use super::replacement::keep_ordinary;
 use super::{Directory, voters_or_default};
 use crate::record::{FIRST_DIRECTORY_ID, label, port};
@@ -156,7 +156,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Fails if a node or another group uses the port. A deleted group uses its port until it has committed its fence.
+    /// Fails if a node or another group uses the port. A group uses its former port until it has committed its fence.
     fn check_port(&self, port: u16, group: u32) -> Result<(), Status> {
         let taken_by = |owner: String| {
             Err(Status::already_exists(format!(
@@ -178,6 +178,13 @@ impl Directory {
                 .is_some_and(|policy| policy.port == u32::from(port));
             if has_port && other.group_id != group {
                 return taken_by(format!("group {}", other.group_id));
+            }
+            let mut former_ports = other.pending.iter().flat_map(|pending| &pending.ports);
+            if other.group_id != group && former_ports.any(|former| *former == u32::from(port)) {
+                return Err(Status::failed_precondition(format!(
+                    "port {port} is not free yet, because group {} has not logged its change: start that group's nodes",
+                    other.group_id
+                )));
             }
         }
         let uses_port = |text: &str| address(text).is_some_and(|address| address.port == port);
@@ -339,6 +346,7 @@ impl Directory {
         self.update_pinning(&mut new, request)?;
         self.update_placement(&mut new, request)?;
         self.validate_group(Some(old), &new)?;
+        fence_port_change(old, &mut new);
         if request.name.is_none() {
             return Ok(Change::of_group(old, new));
         }

@@ -7,7 +7,9 @@
 
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::UpdateGroupRequest;
 use multiraft_proto::cluster::submit_request::Order;
+use multiraft_proto::cluster::update_group_request::Setting;
 use multiraft_proto::cluster::{ClusterRecord, GroupRecord, NodeRecord};
 use multiraft_server_client::refusal::Advice;
 use tonic::Status;
@@ -118,12 +120,17 @@ pub(super) fn change_for_order(directory: &mut Directory, order: &Order) -> Resu
 pub enum Completion<'a> {
     /// The order is complete.
     Done(&'a GroupRecord),
-    /// The order counts as complete, although its fence is not logged yet. That fence only gives the group a name or lets it serve
-    /// again, so a warning is enough.
+    /// The order counts as complete, although its fence is not logged yet. That fence only gives the group a name or a port, or
+    /// lets it serve again, so a warning is enough.
     DoneBeforeFence(&'a GroupRecord),
     /// The order is incomplete until its fence is logged, because that fence takes away the group's name or clients. The status is the
     /// error for a caller that stops waiting.
     Pending(Status),
+}
+
+fn sets_port(request: &UpdateGroupRequest) -> bool {
+    request.policy.is_some_and(|policy| policy.port != 0)
+        || request.unset().any(|setting| setting == Setting::Port)
 }
 
 /// Returns the progress of an order that has changed `group`.
@@ -145,7 +152,11 @@ pub fn completion<'a>(
         .as_ref()
         .is_some_and(|pending| is_sealed(record) || !pending.names.is_empty());
     Ok(match order {
-        // An update without a rename needs no fence. A pending fence belongs to another order.
+        // A former port stays reserved until the fence is logged, so no client of another group can reach this one.
+        Order::UpdateGroup(request) if request.name.is_none() && sets_port(request) => {
+            done_with_or_without_fence(record)
+        }
+        // Any other update without a rename needs no fence. A pending fence belongs to another order.
         Order::UpdateGroup(request) if request.name.is_none() => Completion::Done(record),
         // `successor` is the id of the group that replaces this one, or 0 if there is none. A mismatch means that a later order has
         // changed the record's successor.

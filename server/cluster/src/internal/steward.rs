@@ -518,11 +518,12 @@ impl Steward<'_> {
         Fence {
             generation: self.generation(),
             revision: record.revision,
+            port: Some(crate::record::port(record).map_or(0, u32::from)),
             is_sealed: is_sealed(record),
         }
     }
 
-    /// Returns the command that makes a group's log agree with its record, if one is needed. The command sets the group's name, and
+    /// Returns the command that makes a group's log agree with its record, if one is needed. The command sets the group's name, its port, and
     /// whether the group is sealed. A group that loses a name ends the client streams that were opened under that name.
     ///
     /// The command is a fence. It needs no current catalog, because the group refuses an outdated fence.
@@ -533,7 +534,8 @@ impl Steward<'_> {
         let name = if wanted.is_sealed { "" } else { &record.name };
         let is_logged =
             logged.name == name && logged.fence.unwrap_or_default().is_sealed == wanted.is_sealed;
-        let is_needed = !is_logged || record.pending.is_some();
+        let has_port = fence::port(logged.fence, logged.port).is_none_or(|port| Some(port) == wanted.port);
+        let is_needed = !is_logged || !has_port || record.pending.is_some();
         (is_needed && fence::is_newer(wanted, logged.fence)).then(|| fence::encode(wanted, name))
     }
 

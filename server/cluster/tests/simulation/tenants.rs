@@ -160,7 +160,7 @@ impl World {
         }
         .encode_to_vec();
         let command = match &call.choice {
-            Choice::Name(name) => fence::addressed(&command, name),
+            Choice::Name(name) => fence::addressed(&command, name, 0),
             Choice::Tenant(_) => command.into(),
         };
         let then = move |world: &mut Self, outcome| match outcome {

@@ -157,7 +157,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Whether the group's fence rejects a request. `payload` is the encoded request, with the group name that the client addressed.
+    /// Whether the group rejects a request. `payload` is the encoded request, with the name and the port that the client addressed.
     ///
     /// Internal maintenance, such as the expiry of a lease, is never rejected: the leader would otherwise propose it again for ever.
     pub(super) fn is_rejected_by_fence(&self, request: &Request, payload: &[u8]) -> bool {
@@ -169,6 +169,6 @@ impl Writer<'_> {
                 | Request::Alarm(_)
         );
         !is_maintenance
-            && !fence::admits_command(self.group.options.fence, &self.group.name, payload)
+            && !fence::admits_command(self.group.options.fence, &self.group.name, self.group.options.port, payload)
     }
 }

@@ -49,6 +49,12 @@ impl KvMachine {
         self.inner.ports.0.subscribe()
     }
 
+    /// Returns the port in a local group's options; 0 if it has none.
+    pub fn port(&self, group: GroupId) -> u32 {
+        let ports = self.inner.ports.0.borrow();
+        ports.get(&group).map_or(0, |port| (*port).into())
+    }
+
     /// Returns the alarms that clients have raised and not disarmed.
     pub fn client_alarms(&self, group: GroupId) -> Result<Vec<AlarmMember>, KvError> {
         self.inner

@@ -40,7 +40,7 @@ const AUDIT_RATE_PERIOD: Duration = Duration::from_secs(30);
 /// Refuses a request that arrived on a port dedicated to one group. Such a port serves only etcd's API.
 pub(super) fn check_node_port(extensions: &Extensions) -> Result<(), Status> {
     match extensions.get() {
-        Some(DedicatedPort(group)) => Err(Status::permission_denied(format!(
+        Some(DedicatedPort(group, _)) => Err(Status::permission_denied(format!(
             "this port serves etcd's API for group {group} alone: use the node's API port"
         ))),
         None => Ok(()),

@@ -55,11 +55,7 @@ impl Replicas for Agent {
     /// the group refuses requests for its former name, or all requests.
     fn logged(&self, group: GroupId) -> LoggedSettings {
         let machine = self.node.host.machine();
-        let port = machine
-            .ports()
-            .borrow()
-            .get(&group)
-            .map_or(0, |port| (*port).into());
+        let port = machine.port(group);
         machine.with_fence(group, |fence, name| LoggedSettings {
             name: name.to_owned(),
             port,

@@ -23,9 +23,10 @@ use tonic::{Extensions, Status};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Authority(pub String);
 
-/// Marks a request that arrived at a group's dedicated port. It is stored in the request's extensions.
+/// Marks a request that arrived at a group's dedicated port: the group, and its port without the node's offset. It is stored in the
+/// request's extensions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct DedicatedPort(pub GroupId);
+pub(crate) struct DedicatedPort(pub GroupId, pub u16);
 
 /// Marks a request that another node has forwarded. That node has checked its host name. It is stored in the request's extensions.
 #[derive(Debug, Clone, Copy)]

@@ -58,7 +58,7 @@ use crate::admission::connection::OpenCall;
 use crate::admission::request_body::{self, RequestBody};
 use crate::groups::convert;
 use crate::groups::gate::call::ResolvedCall;
-use crate::groups::route::{DedicatedPort, Routes, keep_authority};
+use crate::groups::route::{Routes, keep_authority};
 use crate::methods::{Kind, Method, Shape, is_grpc};
 use crate::telemetry::calls::{Call, CallMetrics};
 
@@ -240,8 +240,8 @@ impl<K: DirectKvService> Dispatcher<K> {
             request.extensions_mut().insert(from); // for the audit log
         }
         identified.inspect_err(|_| audit_refusal(request.uri().path(), request.extensions()))?;
-        if let Some(group) = client.group {
-            request.extensions_mut().insert(DedicatedPort(group));
+        if let Some(port) = client.group {
+            request.extensions_mut().insert(port);
         }
         keep_authority(request);
         let routes = self.routes.as_ref();

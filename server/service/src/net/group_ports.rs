@@ -13,7 +13,7 @@ use multiraft_engine::types::GroupId;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::listen_options::{ExtraListeners, ListenOptions};
-use crate::groups::route::host_of;
+use crate::groups::route::{DedicatedPort, host_of};
 use crate::groups::{Backend, NodeParts};
 
 /// The delay before a port that could not be opened is tried again.
@@ -54,7 +54,7 @@ pub(crate) async fn keep(node: NodeParts, extra_listeners: ExtraListeners) {
                 // The group's port plus this node's `--group-port-offset`.
                 let local_port = backend.shifted_port(port)?;
                 if let Entry::Vacant(vacant) = listeners.entry((group, port)) {
-                    let options = ListenOptions::of_group(group);
+                    let options = ListenOptions::of_group(DedicatedPort(group, port));
                     let accepting = extra_listeners
                         .clone()
                         .accept(backend.listen(port).await?, options);

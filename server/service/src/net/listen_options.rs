@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::Request;
-use multiraft_engine::types::GroupId;
 use multiraft_transport::socket::{Bound, tune_for_client};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -15,6 +14,7 @@ use tokio::time::sleep;
 
 use super::gateway;
 use crate::admission::budget::Budget;
+use crate::groups::route::DedicatedPort;
 use crate::methods::is_grpc;
 
 /// The idle time after which the kernel sends TCP keep-alive probes.
@@ -49,7 +49,7 @@ impl Protocols {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ListenOptions {
     /// The only group that the address serves, if it is a group's own port.
-    pub group: Option<GroupId>,
+    pub group: Option<DedicatedPort>,
     /// Whether the address uses plaintext, even if the main API address uses TLS.
     pub is_plain: bool,
     /// Whether the address accepts both TLS and plaintext. A connection's first byte then decides `is_plain`.
@@ -60,7 +60,7 @@ pub(crate) struct ListenOptions {
 }
 
 impl ListenOptions {
-    pub fn of_group(group: GroupId) -> Self {
+    pub fn of_group(group: DedicatedPort) -> Self {
         Self {
             group: Some(group),
             ..Self::default()

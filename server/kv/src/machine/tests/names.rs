@@ -84,16 +84,21 @@ fn a_fence_refuses_older_names_and_older_fences() {
         generation: 0,
         revision,
         is_sealed,
+        port: None,
     };
     let by_id = encode_command(Request::Put(put("k", "v"))).unwrap();
-    let by_name = |name| fence::addressed(&by_id, name);
+    let by_name = |name| fence::addressed(&by_id, name, 0);
+    // The form in stored logs: field 22.
+    let stored = || Bytes::from([&by_id[..], b"\xb2\x01\x06orders"].concat());
     let mut bench = Bench::new();
     for (step, (command, want)) in [
-        (by_name("orders"), true), // as on a replica of a version without fences
+        (stored(), true),
+        (by_name("orders"), false),
         (fence::encode(at(5, false), "bills"), true),
         (fence::encode(at(4, false), "orders"), false),
         (encode_command(name("orders", "bills")).unwrap(), false),
         (by_name("orders"), false),
+        (stored(), false),
         (by_name("bills"), true),
         (by_id.clone(), true),
         (fence::encode(at(6, true), ""), true),
@@ -121,4 +126,42 @@ fn a_fence_refuses_older_names_and_older_fences() {
     };
     assert!(applies(&mut bench, fence::encode(recovered, "orders")));
     assert!(applies(&mut bench, by_name("orders")));
+}
+
+#[test]
+fn a_group_refuses_its_former_name_and_port() {
+    use crate::command::{OptionChange, encode_options};
+    let fence = |revision, port| {
+        let fence = Fence {
+            revision,
+            port,
+            ..Fence::default()
+        };
+        fence::encode(fence, "bills")
+    };
+    let by_id = encode_command(Request::Put(put("k", "v"))).unwrap();
+    let by_name = |name| fence::addressed(&by_id, name, 0);
+    let by_port = |port| fence::addressed(&by_id, "", port);
+    let mut bench = Bench::new();
+    for (step, (command, want)) in [
+        (encode_command(name("orders", "")).unwrap(), true),
+        (by_name("orders"), true),
+        (encode_command(name("bills", "orders")).unwrap(), true),
+        (by_name("orders"), false),
+        (encode_options(OptionChange::Port(7)), true),
+        (by_port(7), true),
+        (encode_options(OptionChange::Port(0)), true),
+        (by_port(7), false),
+        (fence(1, None), true),
+        (by_port(7), true),
+        (fence(2, Some(8)), true),
+        (by_port(7), false),
+        (by_port(8), true),
+        (by_id.clone(), true),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        assert_eq!(applies(&mut bench, command), want, "step {step}");
+    }
 }

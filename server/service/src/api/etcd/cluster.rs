@@ -78,7 +78,7 @@ impl<B: Backend> ClusterService<B> {
         authority: Option<&str>,
     ) -> Result<GroupSelection, Status> {
         // A dedicated port serves only one group.
-        if let Some(DedicatedPort(group)) = request.extensions().get() {
+        if let Some(DedicatedPort(group, _)) = request.extensions().get() {
             let ports = self.operations.node.gate.backend().ports();
             return Ok(GroupSelection::Port(ports.get(group).copied()));
         }

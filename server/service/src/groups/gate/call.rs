@@ -21,6 +21,8 @@ use crate::groups::Backend;
 pub(crate) struct Selection {
     /// The name by which the call has selected the group.
     pub name: Option<Arc<str>>,
+    /// The group's dedicated port at which the call has arrived, or 0.
+    pub port: u32,
     /// Whether the call has selected no group, and has got the only tenant that the node knows.
     pub is_sole_tenant: bool,
 }

@@ -1,4 +1,4 @@
-//! Keeps a call from reaching a group that was renamed, deleted or replaced.
+//! Keeps a call from reaching a group that was renamed, deleted or replaced, or has lost its port.
 //!
 //! A client can select a group by name. The names are stored in the records of the *directory*, the cluster's metadata group. A node
 //! that is registered in the directory is *enrolled*, and resolves names from its own copy of the records.
@@ -9,7 +9,9 @@
 //! The [`Gate`] passes requests to their groups. It checks a call in these steps:
 //! 1. `enter` or `for_call` gives the call its own copy of the gate, whose field `selection` has the name that the client used.
 //! 2. A read compares that name with the replica's name and fence (`may_read_locally`, `linearizable_barrier`).
-//! 3. A write carries the name through the log (`add_requested_name`), and its outcome is checked (`check_name_after_apply`).
+//! 3. A write carries the name through the log (`add_selection`), and its outcome is checked (`check_not_fenced`).
+//!
+//! A group's dedicated port is checked in the same way as its name.
 
 use bytes::Bytes;
 use multiraft_engine::types::{GroupId, Index};
@@ -62,11 +64,14 @@ impl<B: Backend> Gate<B> {
             .with_fence(group, |fence, _| fence.is_some())
     }
 
-    /// Fails if the group's fence rejects all clients, or if the group does not have the requested name. The name is checked even if
+    /// Fails if the group's fence rejects all clients, or if the group lacks the requested name or port. Both are checked even if
     /// the group has no fence. The check reads the local replica, which may lag behind the leader.
     pub(crate) fn check_name_and_fence(&self, group: GroupId) -> Result<(), Status> {
-        let admits = |fence, name: &str| fence::admits(fence, name, self.requested_name());
-        let is_admitted = self.backend.machine().with_fence(group, admits);
+        let (machine, port) = (self.backend.machine(), self.selection.port);
+        let own_port = if port == 0 { 0 } else { machine.port(group) };
+        let is_admitted = machine.with_fence(group, |fence, name| {
+            fence::admits(fence, name, self.requested_name()) && fence::admits_port(fence, own_port, port)
+        });
         is_admitted.then_some(()).ok_or_else(|| fence_error(group))
     }
 
@@ -95,39 +100,25 @@ impl<B: Backend> Gate<B> {
         self.check_name_and_fence(group).map(|()| read_index)
     }
 
-    /// Adds the name that the client used to a command, so that the group can check it against its fence when it applies the
-    /// command. Only an enrolled node adds the name, because no other node writes fences to a log.
-    pub(super) fn add_requested_name(&self, command: Bytes) -> Bytes {
-        match self.requested_name() {
-            Some(name) if self.backend.records().is_enrolled() => fence::addressed(&command, name),
-            Some(_) | None => command,
-        }
-    }
-
-    /// Fails if a command was applied after its group had lost the requested name.
-    ///
-    /// - A group with a fence has refused such a command. The command had no effect, so the client is told to retry.
-    /// - A group without a fence does not check names, and has applied the command. The client must not assume that the command has
-    ///   reached the name's current owner, so it gets a timeout, which means that the outcome is unknown.
-    pub(super) fn check_name_after_apply(
-        &self,
-        group: GroupId,
-        outcome: &ApplyOutcome,
-    ) -> Result<(), Status> {
-        if matches!(outcome.result, Err(Refusal::Renamed)) {
-            Err(fence_error(group))
-        } else if self.selection.name.is_some()
-            && !self.has_fence(group)
-            && self.check_name_and_fence(group).is_err()
-        {
-            Err(BackendError::Timeout.into())
-        } else {
-            Ok(())
+    /// Adds the name and the port that the client has used to a command, so that the group can check them when it applies the command.
+    pub(super) fn add_selection(&self, command: Bytes) -> Bytes {
+        match (self.requested_name(), self.selection.port) {
+            (None, 0) => command,
+            (name, port) => fence::addressed(&command, name.unwrap_or_default(), port),
         }
     }
 }
 
+/// Fails if the group has refused a command, because it had lost the requested name or port. The command has had no effect, so the
+/// client is told to retry.
+pub(super) fn check_not_fenced(group: GroupId, outcome: &ApplyOutcome) -> Result<(), Status> {
+    if matches!(outcome.result, Err(Refusal::Renamed)) {
+        return Err(fence_error(group));
+    }
+    Ok(())
+}
+
 fn fence_error(group: GroupId) -> Status {
-    let cause = format!("group {group} was renamed, deleted or replaced: try again");
+    let cause = format!("group {group} was renamed, deleted or replaced, or has another port: try again");
     Advice::InMessage.attach(BackendError::Unavailable(cause).into())
 }

@@ -166,7 +166,10 @@ impl<B: Backend> Gate<B> {
                 )));
                 Err(with_missing_group(status, &GroupRef::Id(group)))
             }
-            Some(_) | None => Ok((group, Selection { name, is_sole_tenant })),
+            Some(_) | None => {
+                let port = extensions.get().map_or(0, |&DedicatedPort(_, port)| port.into());
+                Ok((group, Selection { name, port, is_sole_tenant }))
+            }
         }
     }
 
@@ -193,7 +196,7 @@ impl<B: Backend> Gate<B> {
         extensions: &Extensions,
     ) -> Result<Option<GroupRef>, Status> {
         let routes = self.backend.routes();
-        let port_group = extensions.get().map(|&DedicatedPort(group)| group);
+        let port_group = extensions.get().map(|&DedicatedPort(group, _)| group);
         // `sole_group` is set on a node that acts as an etcd member, and so serves one group on every port.
         let Some(group) = port_group.or(self.mode().sole_group()) else {
             return routes.named(metadata, extensions);

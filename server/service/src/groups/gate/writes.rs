@@ -17,6 +17,7 @@ use tonic::{Code, Status};
 
 use super::Gate;
 use super::counting::PendingWrite;
+use super::fence::check_not_fenced;
 use super::permits::classify;
 use super::work::ExpensivePermit;
 use crate::admission::Permit;
@@ -76,11 +77,11 @@ impl<B: Backend> Gate<B> {
         permit.stamp(&[Stage::Admission]);
         let propose = async |command| {
             let pending = PendingWrite::begin(self, group);
-            // The command carries the name that the client has used, so that the group can refuse the command after a rename.
+            // The command carries the name and the port that the client has used, so that the group can refuse it after losing them.
             let outcome = self
                 .propose_command(
                     group,
-                    self.add_requested_name(command),
+                    self.add_selection(command),
                     &permit,
                     &expensive_permit,
                     is_repeatable,
@@ -106,7 +107,7 @@ impl<B: Backend> Gate<B> {
             outcome = propose(command).await?;
         }
         // This check fails if the client's name for the group was no longer valid when the command was applied.
-        self.check_name_after_apply(group, &outcome)?;
+        check_not_fenced(group, &outcome)?;
         let response = outcome.result.map_err(refused)?;
         // `take` extracts the response of the expected type `A`.
         let mut response = A::take(response).map_err(|other| mismatch_error(group, &other))?;

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use axum::http::{HeaderMap, Request, Response};
 use futures_util::{TryFutureExt, future};
 use hyper::body::Incoming;
-use multiraft_engine::types::GroupId;
 use multiraft_transport::pending::holder;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tonic::Status;
@@ -23,6 +22,7 @@ use crate::access::Principal;
 use crate::admission::connection::{ConnectionUsage, OpenCall};
 use crate::admission::pacing::BatchDriver;
 use crate::admission::progress;
+use crate::groups::route::DedicatedPort;
 use crate::methods::{self, Method};
 use crate::net::listen_options::Protocols;
 use crate::net::{forward, gateway};
@@ -34,7 +34,7 @@ pub(super) struct Client<K> {
     pub principal: Arc<Principal>,
     pub from: SocketAddr,
     /// The group that the port is dedicated to, if any.
-    pub group: Option<GroupId>,
+    pub group: Option<DedicatedPort>,
     /// The kinds of request that the listen address serves.
     pub protocols: Protocols,
     /// The connection's use of its limits, such as those on open calls and on request memory.

@@ -29,7 +29,7 @@ const CLIENT: &str = "multiraft-client";
 pub(super) const AUTHORITY: &str = "multiraft-authority";
 /// The id of the sender's directory (the cluster's metadata group). A receiver that belongs to another directory declines the call.
 pub(super) const DIRECTORY: &str = "multiraft-directory";
-/// Present if the client has connected to a port that is dedicated to the group.
+/// The group's dedicated port, if the client has connected to it.
 pub(super) const DEDICATED_PORT: &str = "multiraft-own-port";
 /// Present if the client has selected no group, and the sender has chosen the only tenant that it knows.
 pub(super) const SOLE_TENANT: &str = "multiraft-sole-tenant";
@@ -77,14 +77,14 @@ impl Credentials {
             }
         }
         let authority = head.extensions.get().map(|Authority(name)| name.clone());
-        let dedicated_port_flag = head.extensions.get().map(|DedicatedPort(_)| "1".to_owned());
+        let dedicated_port = head.extensions.get().map(|DedicatedPort(_, port)| port.to_string());
         let sole_tenant_flag = head.extensions.get().map(|ForSoleTenant| "1".to_owned());
         for (name, text) in [
             (GROUP_METADATA, group.map(ToString::to_string)),
             (CLIENT, Some(self.from.to_string())),
             (AUTHORITY, authority),
             (SOLE_TENANT, sole_tenant_flag),
-            (DEDICATED_PORT, dedicated_port_flag),
+            (DEDICATED_PORT, dedicated_port),
         ] {
             if let Some(text) = text {
                 let value = text.try_into();
