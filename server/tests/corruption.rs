@@ -215,12 +215,27 @@ async fn a_member_that_a_majority_knows_better_refuses_until_it_joins_anew() {
     })
     .await;
 
-    // A backup passes it over, unless it is the only endpoint.
+    // A backup passes it over, unless it is the only endpoint and is asked for.
     let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join(SOUND);
+    let export = ["group", "export", &group, file.to_str().unwrap()];
+    let (is_done, said) = multiraft(&[hurt], &export);
+    assert!(!is_done && said.contains("CORRUPT"), "{said}");
+    done(&[hurt, one], &export);
+    assert!(String::from_utf8_lossy(&std::fs::read(&file).unwrap()).contains(SOUND));
+    std::fs::remove_file(&file).unwrap();
     for (nodes, want) in [(&[hurt, one][..], SOUND), (&[hurt], ROTTEN)] {
         let file = dir.path().join(want);
-        let (is_done, said) =
-            multiraft(nodes, &["group", "export", &group, file.to_str().unwrap()]);
+        let (is_done, said) = multiraft(
+            nodes,
+            &[
+                "group",
+                "export",
+                &group,
+                file.to_str().unwrap(),
+                "--allow-stale",
+            ],
+        );
         assert!(is_done, "{said}");
         assert_eq!(said.contains("warning"), want == ROTTEN, "{said}");
         assert!(String::from_utf8_lossy(&std::fs::read(file).unwrap()).contains(want));

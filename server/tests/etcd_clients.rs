@@ -31,7 +31,7 @@ async fn etcds_clients_find_an_etcd_through_a_node_without_the_group() {
 
 async fn find_an_etcd(is_routed: bool) {
     let program = build_go("etcd/clients").unwrap();
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, &[&format!("--default-group={DEFAULT_GROUP}")]);
     cluster.bootstrap(DEFAULT_GROUP).await;
     cluster.bootstrap(GROUP).await;
     if is_routed {

@@ -194,10 +194,11 @@ impl Deaf {
 const RANGE_K: &[u8] = b"\x0a\x01k";
 const WATCH_K_FROM_1: &[u8] = b"\x0a\x05\x0a\x01k\x18\x01";
 
-/// One node with the groups 1 and 2, and a MiB in the key `k` of the first.
+/// One node with the groups 1 and 2, and a MiB in the key `k` of the first, which is the default.
 async fn start(arguments: &[&str]) -> Cluster {
     let mut cluster = Cluster::new(1);
-    cluster.nodes[0].arguments = arguments.iter().map(ToString::to_string).collect();
+    let arguments = arguments.iter().chain(&["--default-group=1"]);
+    cluster.nodes[0].arguments = arguments.map(ToString::to_string).collect();
     cluster.nodes[0].start();
     cluster.bootstrap_on(&[1], 1..=2).await;
     serves(&cluster.nodes[0]).await;
@@ -413,7 +414,7 @@ async fn unread_previous_values_are_bounded_and_silence_no_other_watcher() {
     assert_eq!(first_events(node, b's', 1).await.unwrap().events.len(), 1);
     assert!(first_events(node, b'p', 33).await.unwrap().events == whole.events);
     serves(node).await;
-    node.restart_with(&["--answer-memory=16MiB"]);
+    node.restart_with(&["--answer-memory=16MiB", "--default-group=1"]);
     serves(node).await;
     assert!(
         first_events(node, b'p', 33)

@@ -15,6 +15,7 @@ mod control_plane;
 mod controller;
 mod corruption;
 mod damaged_snapshot;
+mod defaults;
 mod dev;
 mod directory_verbs;
 mod etcd_clients;

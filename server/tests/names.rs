@@ -95,7 +95,7 @@ async fn a_group_is_made_found_renamed_and_deleted_by_name() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pages_are_where_etcds_tools_look_for_them() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_with(1, &["--default-group=1"]);
     let node = &cluster.nodes[0];
     done(&[node], &["group", "create", "orders"]);
     let version = page(node, "127.0.0.1", "/version");

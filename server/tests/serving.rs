@@ -33,7 +33,7 @@ async fn until_top(node: &Process, title: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restarted_replica_without_a_quorum_gives_its_state_to_an_operator_alone() {
+async fn a_restarted_replica_without_a_quorum_gives_its_state_only_to_an_export_that_allows_it() {
     let mut cluster = Cluster::start(2);
     cluster.bootstrap(1).await;
     let [survivor, other] = &mut cluster.nodes[..] else {
@@ -53,15 +53,7 @@ async fn a_restarted_replica_without_a_quorum_gives_its_state_to_an_operator_alo
     let snapshot = MaintenanceClient::new(survivor.channel().await)
         .snapshot(SnapshotRequest {})
         .await;
-    assert!(
-        snapshot
-            .unwrap()
-            .into_inner()
-            .message()
-            .await
-            .unwrap()
-            .is_some()
-    );
+    assert_eq!(snapshot.unwrap_err().code(), Code::Unavailable);
 
     survivor.kill();
     survivor.launch();
@@ -76,10 +68,12 @@ async fn a_restarted_replica_without_a_quorum_gives_its_state_to_an_operator_alo
         assert_eq!(refusal.code(), Code::Unavailable, "{refusal}");
     }
     let file = survivor.data_dir.with_extension("db");
-    let text = cli::done(
-        &[survivor],
-        &["group", "export", "1", file.to_str().unwrap()],
-    );
+    std::fs::write(&file, "a good backup").unwrap();
+    let export = ["group", "export", "1", file.to_str().unwrap(), "--force"];
+    let text = cli::refused(&[survivor], &export);
+    assert!(text.contains("--allow-stale"), "{text}");
+    assert_eq!(std::fs::read(&file).unwrap(), b"a good backup");
+    let text = cli::done(&[survivor], &[&export[..], &["--allow-stale"]].concat());
     assert!(
         text.contains("warning: this replica has no leader"),
         "{text}"

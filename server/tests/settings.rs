@@ -9,7 +9,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::support::cli::{done, make_leader, refused, until};
-use crate::support::{Cluster, PATIENCE, Process, group_status, put, wait};
+use crate::support::{Cluster, PATIENCE, Process, group_status, put, to_group, wait};
+use multiraft_proto::etcdserverpb::{PutRequest, kv_client::KvClient};
 use multiraft_proto::node::{WatchRequest, node_client::NodeClient};
 use multiraft_tests_harness::Signal;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
@@ -78,7 +79,7 @@ async fn a_reload_changes_tokens_roles_and_quotas_or_nothing() {
     )
     .unwrap();
     node.restart_with(&["--config", &file, "--token-file", &tokens]);
-    let channel = node.channel().await;
+    node.channel().await;
     assert!(refused(&[node], &["node", "status"]).contains("UNAUTHENTICATED"));
     assert!(refused(&[node], &["node", "status", "--token=guessed"]).contains("UNAUTHENTICATED"));
     done(&[node], &["node", "status", BEN]);
@@ -87,7 +88,7 @@ async fn a_reload_changes_tokens_roles_and_quotas_or_nothing() {
         done(&[node], &["group", "create", group, ANN]);
     }
     let value = "v".repeat(8000);
-    let write = ["kv", "put", "--group=orders", "k", &value];
+    let write = ["kv", "put", "--group=orders", "k", &value, ANN];
     done(&[node], &write);
 
     reload(
@@ -117,10 +118,19 @@ async fn a_reload_changes_tokens_roles_and_quotas_or_nothing() {
         .expect("the stream ends with its token")
     {}
     done(&[node], &["group", "snapshot", "1", BEN]);
+    let write = ["kv", "put", "--group=orders", "k", &value, BEN];
     assert!(refused(&[node], &write).contains("database space exceeded"));
-    let begin = Instant::now();
+    let (mut keys, begin) = (KvClient::new(node.channel().await), Instant::now());
     for _ in 0..6 {
-        put(channel.clone(), 1, "k", &value).await.unwrap(); // 8 units each, and the first 20 are free
+        let put = PutRequest {
+            key: "k".into(),
+            value: value.clone().into(),
+            ..PutRequest::default()
+        };
+        let (mut put, token) = (to_group(1, put), format!("Bearer {}", &BEN[8..]));
+        put.metadata_mut()
+            .insert("authorization", token.parse().unwrap());
+        keys.put(put).await.unwrap(); // 8 units each, and the first 20 are free
     }
     assert!(begin.elapsed() >= Duration::from_millis(990));
     for told in [

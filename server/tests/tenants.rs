@@ -42,7 +42,7 @@ async fn starts_unloaded(node: &Process) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_benchmark_reports_each_kind_of_call_and_names_a_missing_group() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_with(1, &["--default-group=1"]);
     let node = &cluster.nodes[0];
     cluster.bootstrap_on(&[1], 1..=GROUPS).await;
     let flags = format!(
@@ -87,7 +87,7 @@ async fn the_benchmark_reports_each_kind_of_call_and_names_a_missing_group() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_benchmarks_leave_no_keys_and_no_scratch_groups() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_with(1, &["--default-group=1"]);
     let node = &[&cluster.nodes[0]];
     cluster.bootstrap_on(&[1], 1..=1).await;
     let run = |line: &str| done(node, &line.split_whitespace().collect::<Vec<_>>());

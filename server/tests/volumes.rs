@@ -188,7 +188,16 @@ async fn a_replica_ahead_of_a_rolled_back_majority_stops_and_is_exported_when_it
     assert_eq!(keys(&cluster.nodes[0], GROUP).await, ["branch", "original"]);
 
     let file = ahead.data_dir.with_extension("db");
-    done(&[ahead], &["group", "export", "1", file.to_str().unwrap()]);
+    done(
+        &[ahead],
+        &[
+            "group",
+            "export",
+            "1",
+            file.to_str().unwrap(),
+            "--allow-stale",
+        ],
+    );
 
     let mut client = NodeClient::new(ahead.channel().await);
     retried(async || client.leave(LeaveRequest { group_id: GROUP }).await).await;

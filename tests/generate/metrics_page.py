@@ -2,11 +2,15 @@
 
 import re
 from dataclasses import dataclass, field
+from pathlib import Path
+from urllib.request import Request
 
 from alerts_page import alerts
 from markdown_page import code_list, escape, table, title
 from support import PROGRAM, REPOSITORY, Node, fetch, run, until
 
+# The nodes have client certificates, so a group's page needs a reader.
+TOKEN = "the-token-of-the-reader-monitor"
 HEAD = title("Metrics", "the help texts in the source") + """\
 A node serves these series at `/metrics` on its metrics port, in the OpenMetrics format. [Monitoring](operations/monitoring.md) describes
 the setup, and [Alerts](alerts.md) the rules that read them. No series has a group label, so 10,000 groups produce as many series as one.
@@ -124,10 +128,11 @@ def start_nodes() -> list[Node]:
     """Two nodes with certificates, a directory and a common group, which has served a call."""
     run(PROGRAM, "certs", "init")
     client = run(PROGRAM, "certs", "client", "--name", "multiraft-operator").split()[-6:]
+    Path("tokens").write_text(f"monitor {TOKEN}\n")
     nodes = []
     for number in 1, 2:
         flags = re.findall(r"(--\S+-file) (\S+)", run(PROGRAM, "certs", "node", "--node", number))
-        node = Node(number, *map("=".join, flags))
+        node = Node(number, *map("=".join, flags), "--token-file=tokens", "--reader=monitor")
         node.spawn(node.data, PROGRAM, *node.arguments)
         nodes.append(node)
     for node in nodes:
@@ -148,7 +153,8 @@ def collect() -> list[Metric]:
     def scrape() -> list[Metric]:
         for node in nodes:
             for query in "", "?group=1":
-                for metric in parse(fetch(f"http://{node.metrics}/metrics{query}")):
+                request = Request(f"http://{node.metrics}/metrics{query}", headers={"Authorization": f"Bearer {TOKEN}"})
+                for metric in parse(fetch(request)):
                     known = found.setdefault(metric.name, metric)
                     known.labels |= metric.labels
         metrics = list((found | {metric.name: metric for metric in rare}).values())

@@ -16,7 +16,7 @@ def series(endpoint, name, path="/metrics"):
 
 
 def in_the_clear():
-    node = Node(1).start()
+    node = Node(1, "--default-group", 1).start()
     node.ask("group", "create", "1")
     node.ask("group", "create", "orders")
     first, orders = Endpoint(node.port), Endpoint(node.port, host="orders.localhost")

@@ -86,8 +86,8 @@ def has_all(node, version):
 
 
 def lacking(node, version):
-    """The groups without that version. An export is not forwarded and needs no quorum, so it shows what the node has by itself."""
-    for_all(lambda group: node.ask("group", "export", group, f"{group}.db", "--force"))
+    """The groups without that version. This export is not forwarded and needs no quorum, so it shows what the node has by itself."""
+    for_all(lambda group: node.ask("group", "export", group, f"{group}.db", "--force", "--allow-stale"))
     return [group for group in GROUPS if value(group, version).encode() not in Path(f"{group}.db").read_bytes()]
 
 

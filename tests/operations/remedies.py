@@ -417,7 +417,7 @@ def name_used_twice(cluster):
 
 @row("replicas-differ")
 def replica_replaced_by_hand(cluster):
-    cluster.three.ask("group", "export", "orders", cluster.folder / "saved.db")
+    cluster.three.ask("group", "export", "orders", cluster.folder / "saved.db", "--allow-stale")
     cluster.three.ask("group", "leave", "orders")
     until("the node is added", lambda: cluster.one.ask("group", "add", "orders", "--new", cluster.three.api))
     until("the group is managed", lambda: cluster.one.ask("group", "manage", "orders"))

@@ -35,7 +35,7 @@ def post(endpoint, path, **request):
 
 def start_nodes(*flags, default_members=3):
     """The default group is on the first `default_members` nodes."""
-    nodes = [Node(number, "--group-port-offset", number, *flags).start() for number in (1, 2, 3)]
+    nodes = [Node(number, "--default-group", 1, "--group-port-offset", number, *flags).start() for number in (1, 2, 3)]
     run(PROGRAM, "group", "create", 1, "--endpoint", ",".join(node.api for node in nodes[:default_members]))
     run(PROGRAM, "group", "create", GROUP, "--port", GROUP_PORT, "--endpoint", ",".join(node.api for node in nodes))
     leader(nodes)

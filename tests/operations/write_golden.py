@@ -16,7 +16,7 @@ from support import PROGRAM, REPOSITORY, Node, attempt, main, run, until
 FLAGS = """--node 1 --raft-advertise one:5000 --api-advertise one:8080 --metrics-port 8081 --otlp-endpoint http://localhost:4317
     --group-quota-of orders=8GiB,7=0 --group-rate-of orders=500 --cert-file node.pem --key-file node.key
     --trusted-ca-file ca.pem --client-crl-file ca.crl --token-file tokens --client-cert-auth --writer deploy --reader monitor
-    --client shop --peer-cert-file peer.pem --peer-key-file peer.key --peer-trusted-ca-file peer-ca.pem
+    --client shop --default-group orders --peer-cert-file peer.pem --peer-key-file peer.key --peer-trusted-ca-file peer-ca.pem
     --peer-crl-file peer-ca.crl --refuse-node 8,9 --zone a --join one:5000 --memory 4GiB --memory-limit 8GiB --max-streams 5000
     --backup-url file:///backups --backup-key-file backup.key
     --queue-size 64MiB --request-memory 64MiB --answer-memory 128MiB --max-calls 4000""".split()
@@ -116,7 +116,7 @@ def write():
     add_user(node, READER)
     call(node, GROUP, "Auth/AuthEnable")
     (out / "answers.json").write_text(json.dumps(answers(node), indent=1) + "\n")
-    node.ask("group", "export", GROUP, "backup.db")
+    node.ask("group", "export", GROUP, "backup.db", "--user", ROOT)
     (out / "backup.db.xz").write_bytes(lzma.compress(Path("backup.db").read_bytes()))
     # As in a power cut, the log is not closed and the store loses what it has not flushed.
     node.kill()

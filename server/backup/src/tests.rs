@@ -263,6 +263,7 @@ impl Bench {
             (Cursor::new(&file), file.len() as u64 - 32),
             [0; 32],
             multiraft_kv::backup::Bump::default(),
+            None,
             &mut state,
         )
         .unwrap();

@@ -78,6 +78,9 @@ pub fn admits_command(fence: Option<Fence>, name: &str, own_port: u32, payload: 
     } else {
         &*suffix.requested_name
     };
-    admits(fence, name, Some(requested_name).filter(|name| !name.is_empty()))
-        && admits_port(fence, own_port, suffix.requested_port)
+    admits(
+        fence,
+        name,
+        Some(requested_name).filter(|name| !name.is_empty()),
+    ) && admits_port(fence, own_port, suffix.requested_port)
 }

@@ -80,6 +80,30 @@ async fn an_import_has_the_quota_of_its_name() {
     done(&[node], &import("large", &file, &[]));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_whose_length_is_off_is_refused_and_a_missing_hash_is_named() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let (node, file) = (&cluster.nodes[0], dir.path().join("db"));
+    export_one_key(&cluster, &file, "value").await;
+    let whole = std::fs::read(&file).unwrap();
+    for bytes in [
+        [&whole[..], b"\n"].concat(),
+        whole[..whole.len() - 1].to_vec(),
+        whole[..whole.len() - 31].to_vec(),
+        whole.repeat(2),
+        gzip(&whole.repeat(2)),
+    ] {
+        std::fs::write(&file, bytes).unwrap();
+        let text = refused(&[node], &import("2", &file, &[]));
+        assert!(text.contains("its length"), "{text}");
+    }
+    for (group, cut_bytes) in [("2", 0), ("3", 32)] {
+        std::fs::write(&file, &whole[..whole.len() - cut_bytes]).unwrap();
+        let text = done(&[node], &import(group, &file, &[]));
+        assert_eq!(text.contains("has no hash"), cut_bytes > 0, "{text}");
+    }
+}
+
 fn gzip(bytes: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
     encoder.write_all(bytes).unwrap();

@@ -152,8 +152,11 @@ fn is_shut_out(shell: &Shell, client: &str) {
         code != Some(0) && code != Some(2) && out.is_empty(),
         "{code:?} {out}{error}"
     );
-    // A client that is let in without a tenant would be told of the default group.
-    assert!(!error.contains("NOT_FOUND"), "{error}");
+    // A client that is let in without a tenant would be told that it selects no group.
+    assert!(
+        !error.contains("NOT_FOUND") && !error.contains("selects no group"),
+        "{error}"
+    );
 }
 
 fn other_issuers_are_refused(shell: &Shell, node: &str, orders: &Value, billing: &Value) {

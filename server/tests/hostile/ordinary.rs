@@ -24,7 +24,7 @@ use super::{Deaf, OPENING, frame, request, stranger};
 use crate::support::{Cluster, PATIENCE, all};
 
 async fn start() -> Cluster {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_with(1, &["--default-group=1"]);
     cluster.bootstrap_on(&[1], 1..=2).await;
     for group in 1..=2 {
         all(cluster.nodes[0].channel().await, group).await.unwrap();

@@ -52,7 +52,7 @@ async fn put_eventually(channel: &Channel, group: &str) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_at_a_witness_and_at_a_former_member_are_applied_once() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, &["--default-group=1"]);
     cluster.bootstrap(1).await;
     let mut members = cluster.members();
     members[2].role = Role::Witness.into();
@@ -99,7 +99,7 @@ async fn writes_at_a_witness_and_at_a_former_member_are_applied_once() {
         let unknown = put(channel, request("bills", "k", 1)).await.unwrap_err();
         assert_eq!(unknown.code(), Code::NotFound, "{unknown}");
         if round == 1 {
-            cluster.nodes[2].restart_with(&[]);
+            cluster.nodes[2].restart_with(&["--default-group=1"]);
         }
     }
 

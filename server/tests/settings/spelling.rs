@@ -232,7 +232,7 @@ async fn a_node_and_its_clients_take_etcds_spellings() {
     ]);
     node.channel().await;
     done(&[node], &["group", "create", "1", super::ANN]);
-    done(&[node], &["kv", "put", "key", "value"]);
+    done(&[node], &["kv", "put", "key", "value", super::ANN]);
     let endpoints = format!("--endpoints= 127.0.0.1:{}", node.api_port);
     let get = [
         "kv",
@@ -240,6 +240,7 @@ async fn a_node_and_its_clients_take_etcds_spellings() {
         "k",
         "--prefix=true",
         "--json=false",
+        super::ANN,
         &endpoints,
     ];
     let found = multiraft_within("60s", &endpoints[12..], &get);

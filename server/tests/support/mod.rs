@@ -54,6 +54,8 @@ pub struct Cluster {
     pub nodes: Vec<Process>,
     /// A further node, which has none of the groups and forwards all calls.
     pub router: Option<Process>,
+    /// The flags of [`Self::start_with`].
+    flags: Vec<String>,
     dir: tempfile::TempDir,
 }
 
@@ -63,7 +65,17 @@ impl Cluster {
         Self::new(size).started()
     }
 
-    /// The same on disks of the caller's choice, with segments of the default size. `data_dir` gets a directory that is
+    /// The same with these flags of `serve`, which a router gets too.
+    pub fn start_with(size: u32, flags: &[&str]) -> Self {
+        let mut cluster = Self::new(size);
+        cluster.flags = flags.iter().map(ToString::to_string).collect();
+        for node in &mut cluster.nodes {
+            node.arguments.clone_from(&cluster.flags);
+        }
+        cluster.started()
+    }
+
+    /// As [`Self::start`], on disks of the caller's choice, with segments of the default size. `data_dir` gets a directory that is
     /// deleted with the cluster.
     pub fn start_at(size: u32, data_dir: impl Fn(&Path, u32) -> PathBuf) -> Self {
         let mut cluster = Self::new(size);
@@ -81,6 +93,7 @@ impl Cluster {
         Self {
             nodes: (1..=size).map(node).collect(),
             router: None,
+            flags: Vec::new(),
             dir,
         }
     }
@@ -99,7 +112,8 @@ impl Cluster {
         cli::done(&self.nodes.iter().collect::<Vec<_>>(), &["cluster", "init"]);
         let join = format!("--join=127.0.0.1:{}", self.nodes[0].raft_port);
         let id = u32::try_from(self.nodes.len()).unwrap() + 1;
-        let router = Process::spawn(id, self.dir.path().join("router"), vec![join]);
+        let flags = [&self.flags[..], &[join]].concat();
+        let router = Process::spawn(id, self.dir.path().join("router"), flags);
         cli::until("the router is enrolled", || {
             cli::multiraft(&[&router], &["cluster", "plan"])
         })

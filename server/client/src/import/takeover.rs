@@ -198,15 +198,24 @@ impl Takeover {
 
     /// Fails if the live group's users have changed since the importing node read them. The replacement would undo that change,
     /// which may be `auth enable`. A forced replacement cannot check this, because it needs no quorum.
-    async fn check_users_unchanged(&self, directory: &Directory, response: &ImportResponse) -> Result<(), Error> {
-        let (Target::Live(old), Some(read), false) = (&self.target, &response.replaced_users, self.is_forced) else {
+    async fn check_users_unchanged(
+        &self,
+        directory: &Directory,
+        response: &ImportResponse,
+    ) -> Result<(), Error> {
+        let (Target::Live(old), Some(read), false) =
+            (&self.target, &response.replaced_users, self.is_forced)
+        else {
             return Ok(());
         };
         let (client, mut attempts) = (directory.client().clone().for_work(), 1);
         let current = loop {
             let request = client.group_request(&old.group_id.into(), AuthStatusRequest {});
             let mut auth = client.auth();
-            match client.answer(directory.what, auth.auth_status(request)).await {
+            match client
+                .answer(directory.what, auth.auth_status(request))
+                .await
+            {
                 Err(error) if error.is_node_specific() && attempts < USER_CHECKS => attempts += 1,
                 outcome => break outcome?,
             }

@@ -6,8 +6,8 @@
 //! its own. The *cluster record* holds the generation and the revision of the records, which together are their `position`.
 
 use multiraft_engine::types::{GroupId, NodeId};
-use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::UpdateGroupRequest;
+use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::update_group_request::Setting;
 use multiraft_proto::cluster::{ClusterRecord, GroupRecord, NodeRecord};

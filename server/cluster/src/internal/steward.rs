@@ -534,7 +534,8 @@ impl Steward<'_> {
         let name = if wanted.is_sealed { "" } else { &record.name };
         let is_logged =
             logged.name == name && logged.fence.unwrap_or_default().is_sealed == wanted.is_sealed;
-        let has_port = fence::port(logged.fence, logged.port).is_none_or(|port| Some(port) == wanted.port);
+        let has_port =
+            fence::port(logged.fence, logged.port).is_none_or(|port| Some(port) == wanted.port);
         let is_needed = !is_logged || !has_port || record.pending.is_some();
         (is_needed && fence::is_newer(wanted, logged.fence)).then(|| fence::encode(wanted, name))
     }

@@ -88,7 +88,9 @@ impl State for Ledger {
                     office: 0,
                     ..
                 },
-            ) if fence::admits_command(self.fence, &self.name, 0, payload) => self.values.push(value),
+            ) if fence::admits_command(self.fence, &self.name, 0, payload) => {
+                self.values.push(value)
+            }
             (
                 None,
                 Command {

@@ -19,8 +19,8 @@ use prost::Message;
 
 use super::state::{BEGINNING, Bump, Imported, Position, Restored, StateWriter};
 use super::{
-    BUCKET_KEY, BUCKET_LEASE, BUCKET_META, Lease, META_FINISHED, META_INDEX, META_SCHEDULED, Users, auth,
-    revision_of,
+    BUCKET_KEY, BUCKET_LEASE, BUCKET_META, Lease, META_FINISHED, META_INDEX, META_SCHEDULED, Users,
+    auth, revision_of,
 };
 use crate::bolt::{Database, Rows};
 use crate::check::MAX_LEASE_SECONDS;

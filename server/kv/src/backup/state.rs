@@ -129,7 +129,11 @@ impl<'a> StateWriter<'a> {
 
     /// Writes the `settings` (the rows for everything but keys, such as leases and users), and ends the snapshot. `kept` are the users
     /// of the group that the import replaces.
-    pub fn end(mut self, mut settings: BTreeMap<Vec<u8>, Vec<u8>>, kept: Option<&Users>) -> io::Result<Imported> {
+    pub fn end(
+        mut self,
+        mut settings: BTreeMap<Vec<u8>, Vec<u8>>,
+        kept: Option<&Users>,
+    ) -> io::Result<Imported> {
         if !self.source.matches_last_change(self.last_revision) {
             return Err(invalid("its newest change is missing"));
         }

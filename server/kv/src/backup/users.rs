@@ -17,7 +17,10 @@ impl Users {
     /// Takes the auth rules from all settings of a group.
     pub(crate) fn of(settings: &Rows) -> Self {
         let rows = settings.iter().filter(|(key, value)| is_auth(key, value));
-        Self(rows.map(|(key, value)| (key.clone(), value.clone())).collect())
+        Self(
+            rows.map(|(key, value)| (key.clone(), value.clone()))
+                .collect(),
+        )
     }
 
     /// Reads the result of [`Self::into_rows`]. Returns `None` if a row is damaged.

@@ -169,6 +169,11 @@ impl Writer<'_> {
                 | Request::Alarm(_)
         );
         !is_maintenance
-            && !fence::admits_command(self.group.options.fence, &self.group.name, self.group.options.port, payload)
+            && !fence::admits_command(
+                self.group.options.fence,
+                &self.group.name,
+                self.group.options.port,
+                payload,
+            )
     }
 }

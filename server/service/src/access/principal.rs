@@ -76,7 +76,8 @@ impl Principal {
                 return std::future::pending().await;
             };
             loop {
-                let is_anonymous = || self.certificate.is_none() && self.token_hashes.lock().is_empty();
+                let is_anonymous =
+                    || self.certificate.is_none() && self.token_hashes.lock().is_empty();
                 tokio::select! {
                     // New rules are compared with the old ones below.
                     _ = reloads.changed() => {}

@@ -153,7 +153,12 @@ impl Peer for Agent {
         Ok(Response::new(NotifyResponse {}))
     }
 
-    async fn users(&self, request: Request<UsersRequest>) -> Result<Response<UsersResponse>, Status> {
-        self.local_users(request.into_inner()).await.map(Response::new)
+    async fn users(
+        &self,
+        request: Request<UsersRequest>,
+    ) -> Result<Response<UsersResponse>, Status> {
+        self.local_users(request.into_inner())
+            .await
+            .map(Response::new)
     }
 }

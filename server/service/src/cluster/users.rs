@@ -45,10 +45,14 @@ impl Agent {
             && let Some(response) = responses.next().await
         {
             match response {
-                Ok(Ok(users)) if users.is_confirmed || users.applied_index > newest.applied_index => {
+                Ok(Ok(users))
+                    if users.is_confirmed || users.applied_index > newest.applied_index =>
+                {
                     newest = users;
                 }
-                Ok(Err(status)) => tracing::debug!(%status, "a voter does not tell its group's users"),
+                Ok(Err(status)) => {
+                    tracing::debug!(%status, "a voter does not tell its group's users")
+                }
                 Ok(Ok(_)) | Err(_) => {}
             }
         }

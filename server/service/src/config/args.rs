@@ -8,7 +8,6 @@ use clap::{Args, ValueEnum};
 use multiraft_logdb::{Compression, DEFAULT_SPARES};
 use multiraft_server_client::address::parse_host;
 
-use super::{DefaultGroup, Retention};
 use super::backup_args::BackupArgs;
 use super::cluster_args::ClusterArgs;
 use super::limit_args::LimitArgs;
@@ -17,6 +16,7 @@ use super::values::{
     parse_default_group, parse_duration, parse_election_timeout, parse_listen_host, parse_period,
     parse_url,
 };
+use super::{DefaultGroup, Retention};
 use crate::config::{API_PORT, CLUSTER_ID, GROUP_DOMAIN, HOST, RAFT_PORT};
 
 /// The headings of the help. Each flag sets its own heading, because the fields are ordered for `config print`, not for the help.

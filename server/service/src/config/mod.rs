@@ -511,7 +511,9 @@ impl Config {
     pub(crate) fn default_group_id(&self) -> GroupId {
         match self.default_group {
             DefaultGroup::Named(GroupRef::Id(group)) => group,
-            DefaultGroup::Named(GroupRef::Name(_)) | DefaultGroup::SoleTenant | DefaultGroup::None => NO_GROUP,
+            DefaultGroup::Named(GroupRef::Name(_))
+            | DefaultGroup::SoleTenant
+            | DefaultGroup::None => NO_GROUP,
         }
     }
 

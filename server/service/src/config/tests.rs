@@ -86,7 +86,10 @@ fn the_default_group_is_an_id_a_name_or_none() {
     let default_group = |text| load(&["--node=1", "--default-group", text]);
     for (text, want) in [
         ("7", DefaultGroup::Named(7.into())),
-        (" orders ", DefaultGroup::Named(GroupRef::Name("orders".to_owned()))),
+        (
+            " orders ",
+            DefaultGroup::Named(GroupRef::Name("orders".to_owned())),
+        ),
         ("None", DefaultGroup::None),
     ] {
         assert_eq!(default_group(text).unwrap().default_group, want, "{text}");
@@ -315,7 +318,10 @@ fn values_that_cannot_work_are_refused_with_what_to_do() {
             |c| c.snapshot_entry_threshold = 0,
             "snapshot_entry_threshold is zero",
         ),
-        (|c| c.default_group = DefaultGroup::Named(0.into()), "--default-group"),
+        (
+            |c| c.default_group = DefaultGroup::Named(0.into()),
+            "--default-group",
+        ),
         (|c| c.api_host.clear(), "--api-host is empty"),
         (
             |c| c.group_domains = vec![String::new()],

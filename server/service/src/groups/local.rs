@@ -411,7 +411,8 @@ impl Backend for HostBackend {
     fn known_tenants(&self) -> KnownTenants {
         let catalog = self.records.read();
         let recorded = KnownTenants::in_records(&catalog);
-        self.events.add_tenants(recorded, |group| catalog.group(group.0).is_none())
+        self.events
+            .add_tenants(recorded, |group| catalog.group(group.0).is_none())
     }
 
     fn routes(&self) -> &Routes {

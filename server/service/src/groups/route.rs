@@ -101,7 +101,9 @@ impl Routes {
         };
         let host = host_of(authority);
         let host = host.strip_suffix('.').unwrap_or(host);
-        let is_in = |domain: &String| host.eq_ignore_ascii_case(domain) || strip_domain(host, domain).is_some();
+        let is_in = |domain: &String| {
+            host.eq_ignore_ascii_case(domain) || strip_domain(host, domain).is_some()
+        };
         if self.is_own_host(host) || self.domains.iter().any(is_in) {
             return Ok(());
         }

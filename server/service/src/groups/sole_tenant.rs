@@ -42,7 +42,8 @@ impl KnownTenants {
     /// Counts the tenants in the directory's records. The walk ends at the second one.
     pub(super) fn in_records(catalog: &Catalog) -> Self {
         let directory = catalog.cluster().map_or(0, |cluster| cluster.directory_id);
-        let has_tenant = |group: &&GroupRecord| !is_directory(group.group_id) && !lacks_tenant(group);
+        let has_tenant =
+            |group: &&GroupRecord| !is_directory(group.group_id) && !lacks_tenant(group);
         let mut sole: Option<&GroupRecord> = None;
         for group in catalog.groups().filter(has_tenant) {
             match sole {

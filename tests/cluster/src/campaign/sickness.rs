@@ -202,7 +202,8 @@ impl Campaign {
         for group in groups {
             let (campaign, node) = (Arc::clone(self), node.id);
             calls.spawn(async move {
-                let export = format!("group export {group} damaged-{group}.db --force");
+                let export =
+                    format!("group export {group} damaged-{group}.db --force --allow-stale");
                 let outcome = campaign.command(node, &export).await;
                 campaign.cluster.note(format!("    {export}: {outcome:?}"));
             });

@@ -100,6 +100,27 @@ fn a_name_and_a_port_are_free_only_after_their_group_has_logged_its_deletion() {
 }
 
 #[test]
+fn a_port_is_free_only_after_its_group_has_logged_the_change() {
+    let mut directory = cluster(3, 2);
+    update(&mut directory, "t0", with_port("t0", 7000));
+    pass(&mut directory, 1, &[]);
+    update(&mut directory, "t0", with_port("t0", 7001));
+    let order = Order::UpdateGroup(with_port("t0", 7001));
+    for is_logged in [false, true] {
+        let found = completion(&directory.catalog, &order, GroupId(FIRST_GROUP_ID)).unwrap();
+        let is_right = matches!(
+            (&found, is_logged),
+            (Completion::DoneBeforeFence(_), false) | (Completion::Done(_), true)
+        );
+        assert!(is_right, "{found:?}");
+        assert!(directory.update_group(&with_port("t0", 7000)).is_ok());
+        let taken = directory.update_group(&with_port("t1", 7000));
+        assert_eq!(taken.is_ok(), is_logged);
+        pass(&mut directory, 1, &[]);
+    }
+}
+
+#[test]
 fn a_deletion_means_the_live_group_or_else_the_last_one_with_that_name() {
     let mut directory = cluster(3, 3);
     edit(&mut directory, FIRST_GROUP_ID + 2, |it| it.name.clear());
@@ -188,7 +209,7 @@ fn a_tenant_takes_only_its_own_import_and_only_with_a_quorum() {
 #[test]
 fn only_an_order_that_frees_a_name_waits_for_the_fence() {
     for (order, waits) in [
-        (Order::UpdateGroup(with_port("t0", 7000)), false),
+        (Order::UpdateGroup(with_port("t0", 0)), false), // it sets nothing
         (Order::UpdateGroup(with_name("t0", "new")), true),
         (Order::DeleteGroup(deletion("t0")), true),
     ] {

@@ -187,7 +187,7 @@ fn a_damaged_backup_of_the_first_release_is_refused() {
     const HEADER_END: usize = 101;
     let whole = include_bytes!("../../../../tests/fixtures/ef8e1ed-group.backup");
     let import = |file: &[u8]| {
-        backup::migrate::import(file, backup::Bump::default(), &mut Memory::default())
+        backup::migrate::import(file, backup::Bump::default(), None, &mut Memory::default())
     };
     assert_eq!(import(whole).unwrap().0.restored.revision, 11);
     assert!(import(&[&whole[..], &[0]].concat()).is_err());

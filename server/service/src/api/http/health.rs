@@ -33,8 +33,10 @@ const METHODS: MethodFilter = MethodFilter::GET.or(MethodFilter::OPTIONS);
 
 /// Returns the routes of the pages, which reach groups through `gate`.
 pub fn router<B: Backend>(gate: Gate<B>, metrics: Arc<Metrics>) -> Router {
-    let metrics_page = async move |State(gate): State<Gate<B>>, request: Request| {
-        match metrics_scope(&gate, &request) {
+    let metrics_page =
+        async move |State(gate): State<Gate<B>>, request: Request| match metrics_scope(
+            &gate, &request,
+        ) {
             Ok(MetricsScope::Group {
                 group,
                 includes_node_series,
@@ -42,13 +44,19 @@ pub fn router<B: Backend>(gate: Gate<B>, metrics: Arc<Metrics>) -> Router {
             Ok(MetricsScope::Node) => metrics.page().await,
             Ok(MetricsScope::NodeAlone) => metrics.page_without_group().await,
             Ok(MetricsScope::ForeignHost(refusal)) => forbidden(&refusal),
-            Err(status) if matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated) => {
+            Err(status)
+                if matches!(
+                    status.code(),
+                    Code::PermissionDenied | Code::Unauthenticated
+                ) =>
+            {
                 audit_refusal(request.uri().path(), request.extensions());
                 StatusCode::FORBIDDEN.into_response()
             }
-            Err(status) => (StatusCode::NOT_FOUND, format!("{}\n", status.message())).into_response(),
-        }
-    };
+            Err(status) => {
+                (StatusCode::NOT_FOUND, format!("{}\n", status.message())).into_response()
+            }
+        };
     Router::new()
         .route("/version", on(METHODS, version))
         .route("/health", on(METHODS, health::<B>))
@@ -272,7 +280,8 @@ fn node_health_if_no_group<B: Backend>(
     let is_selected =
         gate.names_any_group(&metadata_from_query(request).ok()?, request.extensions());
     let default = gate.default_group();
-    let refuses_default = (default.as_ref()).is_err_and(|status| status.code() == Code::InvalidArgument);
+    let refuses_default =
+        (default.as_ref()).is_err_and(|status| status.code() == Code::InvalidArgument);
     let default = default.ok().and_then(|group| gate.find(group).ok());
     // A group exists if the catalog lists it as not deleted, or if this node has a readable replica of it.
     let exists = |group: GroupId| {

@@ -162,7 +162,10 @@ impl Metrics {
         }
         let Some(access) = gate.backend().access() else {
             keep_authority(request);
-            return gate.backend().routes().check_page_host(request.extensions());
+            return gate
+                .backend()
+                .routes()
+                .check_page_host(request.extensions());
         };
         let identified = Principal::new(Some(access.clone()), None).identify(request);
         let checked = identified.and_then(|()| gate.check_role(request.extensions(), Role::Read));

@@ -48,14 +48,29 @@ impl EventHub {
     /// Returns the ids of the first groups that this node has had or has been told of.
     pub(crate) fn first_groups(&self) -> Vec<u32> {
         let node_state = self.node_state.lock();
-        node_state.first_groups.iter().map(|group| group.0).collect()
+        node_state
+            .first_groups
+            .iter()
+            .map(|group| group.0)
+            .collect()
     }
 
     /// Adds to `recorded` the first groups and those of the local replicas, if they pass `lacks_record`.
-    pub(crate) fn add_tenants(&self, recorded: KnownTenants, lacks_record: impl Fn(GroupId) -> bool) -> KnownTenants {
+    pub(crate) fn add_tenants(
+        &self,
+        recorded: KnownTenants,
+        lacks_record: impl Fn(GroupId) -> bool,
+    ) -> KnownTenants {
         let node_state = self.node_state.lock();
-        let groups = node_state.first_groups.iter().chain(node_state.groups.keys());
-        recorded.and(groups.copied().filter(|group| !is_directory(group.0) && lacks_record(*group)))
+        let groups = node_state
+            .first_groups
+            .iter()
+            .chain(node_state.groups.keys());
+        recorded.and(
+            groups
+                .copied()
+                .filter(|group| !is_directory(group.0) && lacks_record(*group)),
+        )
     }
 
     /// Returns a value that changes whenever the result of [`Self::groups`] does.

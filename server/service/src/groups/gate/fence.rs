@@ -70,7 +70,8 @@ impl<B: Backend> Gate<B> {
         let (machine, port) = (self.backend.machine(), self.selection.port);
         let own_port = if port == 0 { 0 } else { machine.port(group) };
         let is_admitted = machine.with_fence(group, |fence, name| {
-            fence::admits(fence, name, self.requested_name()) && fence::admits_port(fence, own_port, port)
+            fence::admits(fence, name, self.requested_name())
+                && fence::admits_port(fence, own_port, port)
         });
         is_admitted.then_some(()).ok_or_else(|| fence_error(group))
     }
@@ -119,6 +120,7 @@ pub(super) fn check_not_fenced(group: GroupId, outcome: &ApplyOutcome) -> Result
 }
 
 fn fence_error(group: GroupId) -> Status {
-    let cause = format!("group {group} was renamed, deleted or replaced, or has another port: try again");
+    let cause =
+        format!("group {group} was renamed, deleted or replaced, or has another port: try again");
     Advice::InMessage.attach(BackendError::Unavailable(cause).into())
 }

@@ -25,8 +25,8 @@ use std::sync::Arc;
 
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_kv::Credentials;
-use multiraft_server_client::refusal::{Advice, with_missing_group};
 use multiraft_server_client::GroupRef;
+use multiraft_server_client::refusal::{Advice, with_missing_group};
 use multiraft_server_cluster::internal::names;
 use multiraft_server_cluster::{is_directory, is_live};
 use tonic::codegen::http;
@@ -139,7 +139,9 @@ impl<B: Backend> Gate<B> {
             .map(|named| self.resolve_group_ref(named))
             .transpose()?;
         let is_sole_tenant = is_for_sole_tenant
-            || (certified.is_none() && named.is_none() && self.config().default_group == DefaultGroup::SoleTenant);
+            || (certified.is_none()
+                && named.is_none()
+                && self.config().default_group == DefaultGroup::SoleTenant);
         let (group, name) = match (certified, named) {
             (None, None) => self.resolve_group_ref(self.default_group()?)?,
             (None, Some(choice)) | (Some(choice), None) => choice,
@@ -167,8 +169,17 @@ impl<B: Backend> Gate<B> {
                 Err(with_missing_group(status, &GroupRef::Id(group)))
             }
             Some(_) | None => {
-                let port = extensions.get().map_or(0, |&DedicatedPort(_, port)| port.into());
-                Ok((group, Selection { name, port, is_sole_tenant }))
+                let port = extensions
+                    .get()
+                    .map_or(0, |&DedicatedPort(_, port)| port.into());
+                Ok((
+                    group,
+                    Selection {
+                        name,
+                        port,
+                        is_sole_tenant,
+                    },
+                ))
             }
         }
     }
@@ -226,7 +237,9 @@ impl<B: Backend> Gate<B> {
         match (self.mode().sole_group(), &self.config().default_group) {
             (Some(group), _) => Ok(GroupRef::Id(group)),
             (None, DefaultGroup::Named(group)) => Ok(group.clone()),
-            (None, DefaultGroup::SoleTenant) => self.backend.known_tenants().sole().map(GroupRef::Id),
+            (None, DefaultGroup::SoleTenant) => {
+                self.backend.known_tenants().sole().map(GroupRef::Id)
+            }
             (None, DefaultGroup::None) => Err(no_group_error("has no default")),
         }
     }

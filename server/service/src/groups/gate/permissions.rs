@@ -89,7 +89,11 @@ impl<B: Backend> Gate<B> {
     ///
     /// A node without access rules gives that role to every client. The role then proves nothing, and the group's own rules decide. A
     /// node that acts as an etcd member has derived the role from these rules already.
-    pub(crate) async fn check_export(&self, group: GroupId, from: &Credentials) -> Result<(), Status> {
+    pub(crate) async fn check_export(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+    ) -> Result<(), Status> {
         if self.backend.access().is_some() || self.mode().treats_root_as_operator() {
             return Ok(());
         }

@@ -108,7 +108,9 @@ mod tests {
             .unwrap();
         request.extensions_mut().insert(Arc::clone(&resolved));
         // The port now selects another group. The handler sees that group only once the cached resolution has expired.
-        request.extensions_mut().insert(DedicatedPort(GROUPS[1], 2379));
+        request
+            .extensions_mut()
+            .insert(DedicatedPort(GROUPS[1], 2379));
         let reply = Box::pin(async move {
             assert_eq!(gate.sender(&request).unwrap().0, GROUPS[0]);
             tokio::task::yield_now().await;

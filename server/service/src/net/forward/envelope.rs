@@ -77,7 +77,10 @@ impl Credentials {
             }
         }
         let authority = head.extensions.get().map(|Authority(name)| name.clone());
-        let dedicated_port = head.extensions.get().map(|DedicatedPort(_, port)| port.to_string());
+        let dedicated_port = head
+            .extensions
+            .get()
+            .map(|DedicatedPort(_, port)| port.to_string());
         let sole_tenant_flag = head.extensions.get().map(|ForSoleTenant| "1".to_owned());
         for (name, text) in [
             (GROUP_METADATA, group.map(ToString::to_string)),

@@ -141,7 +141,8 @@ impl Forwarder {
         // The client has connected to the group's dedicated port on the sender.
         if let Some(port) = request.headers().get(DEDICATED_PORT) {
             let port = port.to_str().ok().and_then(|port| port.parse().ok());
-            let port = port.ok_or_else(|| Status::invalid_argument("the group's port is no number"))?;
+            let port =
+                port.ok_or_else(|| Status::invalid_argument("the group's port is no number"))?;
             request.extensions_mut().insert(DedicatedPort(group, port));
         }
         let fitness = self.fitness_for_method(group, method);

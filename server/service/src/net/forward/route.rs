@@ -57,7 +57,9 @@ impl Forwarder {
                 return Err(BackendError::Unfit(reason).into());
             }
             let call = self.resolve_without_audit(metadata, extensions);
-            is_sole_tenant = call.as_ref().is_ok_and(|call| call.selection.is_sole_tenant);
+            is_sole_tenant = call
+                .as_ref()
+                .is_ok_and(|call| call.selection.is_sole_tenant);
             let local_lookup = call.map(|call| call.group);
             Ok(self.route_to_group(local_lookup, metadata, extensions, method))
         })?;

@@ -214,7 +214,12 @@ impl SpoolFile {
     /// Writes the new group's snapshot from the file, which is an etcd snapshot or an `MRBACKUP` file.
     ///
     /// Returns a summary of the imported state, and the file's size, hash and revision.
-    fn import(mut self, bump: Bump, kept: Option<&Users>, out: &mut dyn SnapshotOut) -> io::Result<(Imported, Backup)> {
+    fn import(
+        mut self,
+        bump: Bump,
+        kept: Option<&Users>,
+        out: &mut dyn SnapshotOut,
+    ) -> io::Result<(Imported, Backup)> {
         let (imported, bytes, sha256) = if self.is_mrbackup() {
             self.flush_tail(self.tail.len())?;
             self.file.rewind()?;

@@ -80,7 +80,9 @@ impl GroupSelection {
                 return Some(address.to_string());
             }
             // The peer's advertised address needs no change.
-            Self::Explicit | Self::Default(_) | Self::SoleTenant(_) => return Some(address.to_string()),
+            Self::Explicit | Self::Default(_) | Self::SoleTenant(_) => {
+                return Some(address.to_string());
+            }
             Self::Host {
                 label,
                 shared_domain,
