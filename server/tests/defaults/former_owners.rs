@@ -27,7 +27,7 @@ fn start() -> (Cluster, u16) {
     (cluster, ports[0])
 }
 
-/// Sends puts to a frozen node, whose routes are stale when it resumes. Meanwhile group 1 loses its name and its port.
+/// Sends puts and alarms to a frozen node, whose routes are stale when it resumes. Meanwhile group 1 loses its name and its port.
 async fn check(leader: &Process, stale: &Process, port: u16) {
     let targets = [(stale.api_port, "orders.localhost"), (port, "localhost")];
     let mut streams = Vec::new();
@@ -37,7 +37,7 @@ async fn check(leader: &Process, stale: &Process, port: u16) {
             let health = page(port, host, "/health");
             wait::require(health.contains(" 200 "), health)
         });
-        streams.extend((0..4).map(|_| (TcpStream::connect(("127.0.0.1", port)).unwrap(), host)));
+        streams.extend((0..8).map(|_| (TcpStream::connect(("127.0.0.1", port)).unwrap(), host)));
     }
     stale.freeze();
     let mut admin = AdminClient::new(leader.channel().await);
@@ -52,12 +52,14 @@ async fn check(leader: &Process, stale: &Process, port: u16) {
         port: 0,
     };
     retried(async || admin.set_group_port(close).await).await;
-    for (stream, host) in &mut streams {
-        let length = KEY.len();
-        let put = format!(
-            "POST /v3/kv/put HTTP/1.1\r\nHost: {host}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{KEY}"
+    let alarm = r#"{"action":"ACTIVATE","alarm":"NOSPACE"}"#;
+    let calls = [("kv/put", KEY), ("maintenance/alarm", alarm)];
+    for ((stream, host), (path, body)) in streams.iter_mut().zip(calls.into_iter().cycle()) {
+        let length = body.len();
+        let request = format!(
+            "POST /v3/{path} HTTP/1.1\r\nHost: {host}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
         );
-        stream.write_all(put.as_bytes()).unwrap();
+        stream.write_all(request.as_bytes()).unwrap();
     }
     stale.resume();
     for (mut stream, host) in streams {

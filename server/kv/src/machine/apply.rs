@@ -449,6 +449,9 @@ fn decode_and_execute(writer: &mut Writer<'_>, entry: &Entry) -> Result<EntryRes
             {
                 Err(Refusal::Renamed.into())
             }
+            Ok(Some(Operation::Options(_))) if writer.is_misaddressed(&entry.payload) => {
+                Err(Refusal::Renamed.into())
+            }
             Ok(Some(Operation::Fence(fence, name))) => {
                 writer.fence(fence, name).map_err(Into::into)
             }

@@ -157,6 +157,17 @@ impl Writer<'_> {
         Ok(())
     }
 
+    /// Whether a change of the options, such as a client's alarm, was addressed to a name or a port that the group lacks. A seal
+    /// alone rejects no such change.
+    pub(super) fn is_misaddressed(&self, payload: &[u8]) -> bool {
+        let options = &self.group.options;
+        let unsealed = options.fence.map(|fence| Fence {
+            is_sealed: false,
+            ..fence
+        });
+        !fence::admits_command(unsealed, &self.group.name, options.port, payload)
+    }
+
     /// Whether the group rejects a request. `payload` is the encoded request, with the name and the port that the client addressed.
     ///
     /// Internal maintenance, such as the expiry of a lease, is never rejected: the leader would otherwise propose it again for ever.

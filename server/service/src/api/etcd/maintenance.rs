@@ -135,6 +135,8 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         self.catch_up(group).await?;
         // Check again, because catching up may have applied new access rules.
         self.gate.admit(&request, permission).await?;
+        // `call_gate` makes the group refuse a change of its alarms once it has lost the name or the port that the client has used.
+        let call_gate = self.gate.for_call(&request)?;
         let request = request.into_inner();
         let requested = AlarmMember {
             member_id: request.member_id,
@@ -152,8 +154,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
             Ok(AlarmAction::Activate) if request.alarm == AlarmType::None as i32 => alarms.clear(),
             // The request raises a client alarm, or disarms an existing one. `change_options` proposes either change to the log.
             Ok(action) if action == AlarmAction::Activate || is_client_alarm => {
-                match self
-                    .gate
+                match call_gate
                     .change_options(group, OptionChange::Alarm(request))
                     .await?
                 {

@@ -16,6 +16,7 @@ use multiraft_kv::{Credentials, Response};
 use tonic::Status;
 
 use super::Gate;
+use super::fence::check_not_fenced;
 use crate::groups::backend::Backend;
 use crate::groups::status::refused;
 use crate::telemetry::traces::Kind;
@@ -59,9 +60,10 @@ impl<B: Backend> Gate<B> {
         let _pin = self.load_and_pin(group).await;
         let outcome = self
             .backend
-            .propose(group, encode_options(change), None)
+            .propose(group, self.add_selection(encode_options(change)), None)
             .await?;
         permit.succeed(0);
+        check_not_fenced(group, &outcome)?;
         outcome.result.map_err(refused)
     }
 }
