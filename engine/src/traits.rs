@@ -68,6 +68,17 @@ pub struct WriteBatch {
     pub ticket: u64,
     /// At most one write for each group.
     pub writes: Vec<GroupWrite>,
+    /// Replaces the *node record*: the engine's metadata about the node as a whole, which is opaque to the log.
+    pub node_record: Option<Bytes>,
+}
+
+/// The [node record](WriteBatch::node_record) as the log holds it when the node starts.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StoredNode {
+    /// The record as last written. It is empty if there is none.
+    pub record: Bytes,
+    /// Whether the log may have lost durable writes of unknown groups, or a later record. The next write of the record clears it.
+    pub may_have_forgotten: bool,
 }
 
 /// A group as the log holds it when the node starts.
@@ -83,6 +94,8 @@ pub struct StoredGroup {
     pub compacted: (Index, Term),
     /// `(first index, last index, term)` of each run of entries of one term, in index order and without gaps.
     pub terms: Vec<(Index, Index, Term)>,
+    /// Whether the log may have lost durable writes of this group. The next write of its description clears it.
+    pub may_have_forgotten: bool,
 }
 
 /// Why a log operation failed.
@@ -147,6 +160,9 @@ pub trait Log: Send + Sync + 'static {
 
     /// Returns all groups that were found when the log was opened. Called once, before the first append.
     fn take_stored_groups(&self) -> Vec<StoredGroup>;
+
+    /// Returns the node record that was found when the log was opened.
+    fn stored_node(&self) -> StoredNode;
 
     /// Returns whether new entries may be appended, from a leader or from a client.
     ///

@@ -48,6 +48,7 @@ fn joining(membership: Membership) -> Group {
         hard_state: HardState::default(),
         compacted: (Index::ZERO, Term::ZERO),
         terms: Vec::new(),
+        may_have_forgotten: false,
     };
     let description = Description::new(Standing::Joining, membership);
     let limits = Limits {

@@ -41,6 +41,7 @@ pub fn replica(roles: [MemberRole; 3]) -> Group {
         },
         compacted: (Index::ZERO, Term::ZERO),
         terms: vec![(Index(1), Index(9), Term(2))],
+        may_have_forgotten: false,
     };
     let (own, limits) = (Identity::new(id(1)), Limits::default());
     Group::restore(own, &stored, description, Index(3), limits, false, 1)

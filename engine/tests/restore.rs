@@ -35,6 +35,7 @@ fn restored_in(term: Term, standing: Standing, changed_at: Index) -> Group {
         },
         compacted: (Index::ZERO, Term::ZERO),
         terms: vec![(Index(1), Index(9), Term(2))],
+        may_have_forgotten: false,
     };
     let description = Description::new(standing, membership);
     let limits = Limits::default();

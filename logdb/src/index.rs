@@ -128,5 +128,6 @@ fn stored_group(id: GroupId, group: &Group) -> StoredGroup {
         hard_state,
         compacted,
         terms,
+        may_have_forgotten: false,
     }
 }

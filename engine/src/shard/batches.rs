@@ -122,6 +122,7 @@ impl<P, R> Shard<P, R> {
                 shard: self.id,
                 ticket: self.ticket,
                 writes: log_data,
+                node_record: None,
             });
             return;
         }
@@ -190,6 +191,7 @@ impl<P, R> Shard<P, R> {
             shard: self.id,
             ticket: self.ticket + 1,
             writes,
+            node_record: None,
         })
     }
 }

@@ -86,6 +86,7 @@ impl<P, R> Shard<P, R> {
             hard_state,
             compacted: (Index::ZERO, Term::ZERO),
             terms: Vec::new(),
+            may_have_forgotten: false,
         };
         // The replica is inserted as if a restart had read `stored` and `loaded` from disk. It has applied nothing, and has no snapshot.
         // The last three fields of `Loaded` all concern snapshots.

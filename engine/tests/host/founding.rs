@@ -33,6 +33,7 @@ fn restarted(membership: Membership) -> Driven {
         hard_state: HardState::default(),
         compacted: (Index::ZERO, Term::ZERO),
         terms: Vec::new(),
+        may_have_forgotten: false,
     };
     let loaded = Loaded {
         description: Description::decode(&stored.meta).unwrap(),

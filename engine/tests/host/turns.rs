@@ -76,6 +76,7 @@ fn a_replica_without_state_does_not_skip_a_change() {
         },
         compacted: (Index(10), Term(1)),
         terms: vec![(Index(11), Index(11), Term(1))],
+        may_have_forgotten: false,
     };
     let loaded = Loaded {
         description: Description::member(members, id(2)),

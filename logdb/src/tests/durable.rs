@@ -105,6 +105,7 @@ fn after_a_failed_sync_every_caller_that_waits_is_told() {
         shard: 0,
         ticket: 1,
         writes: Vec::new(),
+        node_record: None,
     };
     assert!(log.append(nothing).is_err() && log.groups().contains(&GroupId(1)));
 }

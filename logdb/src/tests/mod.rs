@@ -87,6 +87,7 @@ fn batch(ticket: u64, writes: Vec<GroupWrite>) -> WriteBatch {
         shard: 0,
         ticket,
         writes,
+        node_record: None,
     }
 }
 

@@ -136,6 +136,7 @@ impl LogStore {
                     shard: 0,
                     ticket,
                     writes,
+                    node_record: None,
                 })?;
             }
             on_entries(count);

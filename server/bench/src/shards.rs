@@ -100,6 +100,7 @@ impl Writer for Shard<'_> {
             shard: self.number,
             ticket: self.ticket,
             writes: self.store.encode(round),
+            node_record: None,
         })?;
         loop {
             if let Ok(outcome) = self.inbox.recv_timeout(STOP_INTERVAL) {

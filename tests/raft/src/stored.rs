@@ -164,6 +164,7 @@ impl StoredLog {
             hard_state: self.hard_state,
             compacted: self.compacted,
             terms,
+            may_have_forgotten: false,
         }
     }
 }

@@ -42,6 +42,7 @@ fn write(disk: &Arc<SimDisk>, batches: impl Iterator<Item = Vec<GroupWrite>>) {
             shard: 0,
             ticket,
             writes,
+            node_record: None,
         };
         log.append(batch).unwrap();
         while writer.turn() == Turn::Worked {}

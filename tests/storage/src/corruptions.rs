@@ -385,6 +385,7 @@ fn write_log(disk: &Arc<SimDisk>, incarnation: u64, seed: u64) -> Model {
             shard: 0,
             ticket,
             writes: vec![draw_write(&mut model, &mut input)],
+            node_record: None,
         };
         log.append(batch).unwrap();
         while writer.turn() == Turn::Worked {}

@@ -302,6 +302,7 @@ fn append(log: &LogDb, ticket: u64, write: GroupWrite) -> bool {
         shard: 0,
         ticket,
         writes: vec![write],
+        node_record: None,
     };
     log.append(batch).is_ok()
 }

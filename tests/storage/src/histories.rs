@@ -152,6 +152,7 @@ impl Bench {
             shard: 0,
             ticket: self.states.len() as u64,
             writes: vec![write],
+            node_record: None,
         };
         if self.log.append(batch).is_err() {
             return Ok(false);
@@ -277,6 +278,7 @@ fn fill(disk: &Arc<SimDisk>, is_real: bool) -> std::result::Result<(), Error> {
             shard: 0,
             ticket,
             writes: vec![write],
+            node_record: None,
         };
         log.append(batch).unwrap();
         while writer.turn() == Turn::Worked {}

@@ -55,6 +55,7 @@ impl Disk {
             hard_state: HardState::default(),
             compacted: Default::default(),
             terms: Vec::new(),
+            may_have_forgotten: false,
         };
         let membership = Membership::new((1..=3).map(voter).collect());
         let disk = Self {

@@ -27,6 +27,7 @@ fn stored(compacted: (u64, u64), runs: &[(u64, u64, u64)], commit: u64) -> Store
         },
         compacted: (Index(compacted.0), Term(compacted.1)),
         terms: terms(runs),
+        may_have_forgotten: false,
     }
 }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use multiraft_engine::block::Block;
 use multiraft_engine::raft::log::cut;
 use multiraft_engine::traits::{
-    GroupWrite, Log, LogError, LogObserver, Room, StoredGroup, WriteBatch,
+    GroupWrite, Log, LogError, LogObserver, Room, StoredGroup, StoredNode, WriteBatch,
 };
 use multiraft_engine::types::{GroupId, HardState, Index, Term};
 use parking_lot::Mutex;
@@ -183,8 +183,13 @@ impl Log for MemoryLog {
             hard_state: stored.hard_state,
             compacted: stored.compacted,
             terms: runs(&stored.blocks),
+            may_have_forgotten: false,
         };
         groups.into_iter().map(stored).collect()
+    }
+
+    fn stored_node(&self) -> StoredNode {
+        StoredNode::default()
     }
 
     fn room(&self) -> Room {

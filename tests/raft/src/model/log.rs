@@ -6,7 +6,7 @@ use std::sync::Arc;
 use multiraft_engine::block::Block;
 use multiraft_engine::raft::log::cut;
 use multiraft_engine::traits::{
-    GroupWrite, Log, LogError, LogObserver, Room, StoredGroup, WriteBatch,
+    GroupWrite, Log, LogError, LogObserver, Room, StoredGroup, StoredNode, WriteBatch,
 };
 use multiraft_engine::types::{GroupId, Index};
 use parking_lot::Mutex;
@@ -107,6 +107,10 @@ impl Log for MemoryLog {
 
     fn take_stored_groups(&self) -> Vec<StoredGroup> {
         self.found.iter().cloned().collect()
+    }
+
+    fn stored_node(&self) -> StoredNode {
+        StoredNode::default()
     }
 
     fn room(&self) -> Room {

@@ -290,6 +290,7 @@ impl Node {
             shard: 0,
             ticket: 1,
             writes: vec![write],
+            node_record: None,
         };
         log.append(batch).ok()?;
         (writer.turn() == Turn::Worked).then_some(hard_state)

@@ -60,6 +60,7 @@ fn a_quarantined_replica_knows_its_group_by_the_marks_of_its_lost_log() {
             hard_state: HardState::default(),
             compacted: Default::default(),
             terms: Vec::new(),
+            may_have_forgotten: false,
         };
         let own = Identity {
             incarnation: 1,

@@ -40,6 +40,7 @@ fn after_reports(incarnations: [u64; 3]) -> Group {
         },
         compacted: (last, term),
         terms: Vec::new(),
+        may_have_forgotten: false,
     };
     let own = Identity {
         incarnation: 30,
