@@ -144,8 +144,7 @@ impl PendingBatch {
         &self.items
     }
 
-    /// Completes the batch with its header, items and padding, and returns the bytes to write. `generation` seeds the checksums. It
-    /// differs each time that a segment file is reused, so that old batches in the file do not pass as new ones.
+    /// Completes the batch with its header, items and padding, and returns the bytes to write. `generation` seeds the checksums.
     pub(crate) fn seal(&mut self, header: &Header, generation: Generation) -> PageBuffer {
         let mut buffer = std::mem::take(&mut self.buffer);
         format::seal(&mut buffer, &self.items, header, generation);

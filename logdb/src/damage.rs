@@ -15,8 +15,8 @@
 //! segment 6  | corrupt bytes | batch 12 | torn batch
 //!              ▲ the sequence numbers show that only batch 11 is lost
 //! ```
-//! A header has its own checksum, seeded with the segment's id and the random id of the log's directory. The walk therefore takes
-//! each valid header for the start of a batch. Only a deliberately forged value can break that assumption (see `format/header.rs`).
+//! A header has its own checksum, seeded with the segment's id and the log's [secret](crate::seeds). The walk therefore takes
+//! each valid header for the start of a batch.
 //!
 //! A crash may leave the last batch *torn* (partly written), which is not corruption. The header field `synced_through` tells the two
 //! cases apart: it names the newest batch that was durable when the header was written. For example, if its highest value in any header
@@ -114,7 +114,9 @@ impl Findings {
                 | Item::TruncateFrom(_)
                 | Item::HardState(_)
                 | Item::Checkpoint(_)
-                | Item::Moved(_) => {}
+                | Item::Moved(_)
+                | Item::Forgotten
+                | Item::Node(_) => {}
             }
         }
     }

@@ -1,14 +1,15 @@
 //! The lock and the identity file of the log's directory.
 //!
 //! The lock admits one process at a time. The identity file binds the directory to one cluster id and one node id. It also holds
-//! the *incarnation*, a random id that each new log gets. The incarnation seeds the log's checksums, and lets peers detect that a
-//! node has lost its log.
+//! the *incarnation*, a random id that each new log gets. The incarnation lets peers detect that a node has lost its log. The file is
+//! also the only place of the [secret](crate::seeds) that seeds the log's checksums.
 //!
 //! ```text
 //! dir/LOCK                 held exclusively by the process that has the log open
-//!     IDENTITY             JSON: format, cluster, node, incarnation, checksum
+//!     IDENTITY             JSON: format, cluster, node, incarnation, secret, checksum
 //!     0000000000000007.seg a segment, which is one file of the log; the next segment is created in advance
 //!     spare-0.seg          an unused file that will become a segment
+//!     cut-1-….bin          the bytes that a recovery has cut from the end of the log
 //! ```
 
 use std::fs::{DirBuilder, File, OpenOptions, Permissions, TryLockError};
@@ -21,7 +22,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::format::FORMAT_VERSION;
+use crate::migrate;
 use crate::options::Identity;
+use crate::seeds::Seeds;
+use crate::segment::SegmentId;
 
 const LOCK: &str = "LOCK";
 const IDENTITY: &str = "IDENTITY";
@@ -40,30 +44,41 @@ impl Drop for DirectoryLock {
     }
 }
 
-#[derive(Debug, Serialize, Deserialize)]
-struct IdentityFile {
-    format: u32,
-    cluster_id: u64,
-    node: u32,
-    incarnation: u64,
-    /// The checksum of the other fields. A file of format 1 may lack it. It prevents this sequence:
-    /// 1. A bit of the incarnation flips.
-    /// 2. Every record in the log fails its checksum, because the incarnation is the seed.
+/// The contents of the identity file. It has the fields of [`Identity`] and of [`Seeds`].
+#[derive(Serialize, Deserialize)]
+pub(crate) struct IdentityFile {
+    pub(crate) format: u32,
+    pub(crate) cluster_id: u64,
+    pub(crate) node: u32,
+    pub(crate) incarnation: u64,
+    pub(crate) secret: u64,
+    pub(crate) secret_from: u64,
+    /// The checksum of the other fields. It prevents this sequence:
+    /// 1. A bit of the secret flips.
+    /// 2. Every record in the log fails its checksum, because the secret is the seed.
     /// 3. The log seems empty although it holds votes.
-    checksum: Option<u32>,
+    pub(crate) checksum: u32,
 }
 
 impl IdentityFile {
-    fn new(identity: Identity, incarnation: u64) -> Self {
+    fn new(identity: Identity, seeds: Seeds) -> Self {
         let mut file = Self {
             format: FORMAT_VERSION,
             cluster_id: identity.cluster_id,
             node: identity.node.get(),
-            incarnation,
-            checksum: None,
+            incarnation: seeds.incarnation,
+            secret: seeds.secret,
+            secret_from: seeds.secret_from.0,
+            checksum: 0,
         };
-        file.checksum = Some(file.compute_checksum());
+        file.checksum = file.compute_checksum();
         file
+    }
+
+    /// Returns `None` if the file is damaged.
+    fn decode(text: &[u8]) -> Option<Self> {
+        let file: Self = serde_json::from_slice(text).ok()?;
+        (file.checksum == file.compute_checksum()).then_some(file)
     }
 
     fn compute_checksum(&self) -> u32 {
@@ -72,12 +87,17 @@ impl IdentityFile {
         hasher.update(&self.cluster_id.to_le_bytes());
         hasher.update(&self.node.to_le_bytes());
         hasher.update(&self.incarnation.to_le_bytes());
+        hasher.update(&self.secret.to_le_bytes());
+        hasher.update(&self.secret_from.to_le_bytes());
         hasher.finalize()
     }
 
-    fn is_intact(&self) -> bool {
-        self.checksum
-            .is_none_or(|checksum| checksum == self.compute_checksum())
+    fn seeds(&self) -> Seeds {
+        Seeds {
+            incarnation: self.incarnation,
+            secret: self.secret,
+            secret_from: SegmentId(self.secret_from),
+        }
     }
 }
 
@@ -94,12 +114,12 @@ pub(crate) enum IncarnationOrigin {
     Stored,
 }
 
-/// Creates the directory if necessary, locks it, and checks or creates the identity file. Returns the lock and the incarnation.
+/// Creates the directory if necessary, locks it, and checks or creates the identity file. Returns the lock and the seeds.
 /// If the log turns out to be empty, the caller must replace a stored incarnation with [`renew`].
 pub(crate) fn open(
     dir: &Path,
     identity: Identity,
-) -> Result<(DirectoryLock, u64, IncarnationOrigin), Error> {
+) -> Result<(DirectoryLock, Seeds, IncarnationOrigin), Error> {
     create_private_dir(dir)?;
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false);
@@ -110,7 +130,7 @@ pub(crate) fn open(
         dir,
         File::try_lock,
     )?;
-    let (incarnation, origin) = match read_identity(dir)? {
+    let (seeds, origin) = match read_identity(dir)? {
         Some(found) => (
             check_identity(dir, &found, identity)?,
             IncarnationOrigin::Stored,
@@ -120,11 +140,11 @@ pub(crate) fn open(
             IncarnationOrigin::Generated,
         ),
     };
-    Ok((lock, incarnation, origin))
+    Ok((lock, seeds, origin))
 }
 
-/// Locks a stopped node's directory without changing it. Returns the lock, the identity and the incarnation.
-pub(crate) fn open_existing(dir: &Path) -> Result<(DirectoryLock, Identity, u64), Error> {
+/// Locks a stopped node's directory without changing it. Returns the lock, the identity and the seeds.
+pub(crate) fn open_existing(dir: &Path) -> Result<(DirectoryLock, Identity, Seeds), Error> {
     let not_a_log = || Error::NotALog { dir: dir.into() };
     // NFS gives an exclusive lock only on a file that is open for writing. A tool that may only read gets a shared lock, which also keeps
     // a node out.
@@ -136,7 +156,7 @@ pub(crate) fn open_existing(dir: &Path) -> Result<(DirectoryLock, Identity, u64)
         lock(file, dir, File::try_lock_shared)?
     };
     let found = read_identity(dir)?.ok_or_else(not_a_log)?;
-    Ok((lock, identity_of(&found, dir)?, found.incarnation))
+    Ok((lock, identity_of(&found, dir)?, found.seeds()))
 }
 
 /// Durably creates a directory with mode 0700. If the directory exists, its group and world permissions are removed, because a copy
@@ -218,11 +238,12 @@ fn read_identity(dir: &Path) -> Result<Option<IdentityFile>, Error> {
             known: FORMAT_VERSION,
         });
     }
-    let file: IdentityFile = serde_json::from_slice(&text).map_err(damaged)?;
-    if !file.is_intact() {
-        return Err(Error::IdentityDamaged { path });
-    }
-    Ok(Some(file))
+    let file = if format.format < FORMAT_VERSION {
+        migrate::decode_identity(&text)
+    } else {
+        IdentityFile::decode(&text)
+    };
+    file.map(Some).ok_or(Error::IdentityDamaged { path })
 }
 
 fn identity_of(found: &IdentityFile, dir: &Path) -> Result<Identity, Error> {
@@ -233,8 +254,8 @@ fn identity_of(found: &IdentityFile, dir: &Path) -> Result<Identity, Error> {
     })
 }
 
-/// Checks that the directory belongs to the expected cluster and node. Returns its incarnation.
-fn check_identity(dir: &Path, found: &IdentityFile, expected: Identity) -> Result<u64, Error> {
+/// Checks that the directory belongs to the expected cluster and node. Returns its seeds.
+fn check_identity(dir: &Path, found: &IdentityFile, expected: Identity) -> Result<Seeds, Error> {
     let node = identity_of(found, dir)?.node;
     if found.cluster_id != expected.cluster_id {
         return Err(Error::OtherCluster {
@@ -250,11 +271,11 @@ fn check_identity(dir: &Path, found: &IdentityFile, expected: Identity) -> Resul
             expected: expected.node,
         });
     }
-    Ok(found.incarnation)
+    Ok(found.seeds())
 }
 
-/// Creates the identity file, and returns the new incarnation. Fails if segments exist, which means that an identity file was lost.
-fn create_identity(dir: &Path, identity: Identity) -> Result<u64, Error> {
+/// Creates the identity file, and returns the new seeds. Fails if segments exist, which means that an identity file was lost.
+fn create_identity(dir: &Path, identity: Identity) -> Result<Seeds, Error> {
     let names = std::fs::read_dir(dir).map_err(Error::io("listing the log directory"))?;
     for name in names {
         let name = name
@@ -267,32 +288,38 @@ fn create_identity(dir: &Path, identity: Identity) -> Result<u64, Error> {
     renew(dir, identity)
 }
 
-/// Generates and stores a new incarnation.
+/// Generates and stores a new incarnation and a new secret.
 ///
 /// An empty log needs a new incarnation, because the node may have lost data that it acknowledged under the old one. Otherwise:
 /// 1. An operator deletes the segments, and leaves `IDENTITY`.
 /// 2. The node starts with an empty log, under the incarnation that its peers know.
 /// 3. It votes a second time in a term, and the peers count that vote.
-pub(crate) fn renew(dir: &Path, identity: Identity) -> Result<u64, Error> {
-    let incarnation = rand::random_range(1..=u64::MAX);
-    store_identity(dir, identity, incarnation)?;
-    Ok(incarnation)
+pub(crate) fn renew(dir: &Path, identity: Identity) -> Result<Seeds, Error> {
+    let seeds = Seeds::random();
+    store_identity(dir, identity, seeds)?;
+    Ok(seeds)
 }
 
-/// Marks a log of a lower format as one of [`FORMAT_VERSION`]. The caller holds the lock, and has appended nothing yet.
+/// Marks a log of a lower format as one of [`FORMAT_VERSION`], and gives it a secret for the segments from `first_unused` on. Returns
+/// the log's seeds. The caller holds the lock, and has written nothing yet.
 ///
 /// A program that knows only the lower format then refuses the log. It would otherwise take the new encodings for damage.
-pub(crate) fn raise_format(dir: &Path) -> Result<(), Error> {
-    match read_identity(dir)? {
-        Some(found) if found.format < FORMAT_VERSION => {
-            store_identity(dir, identity_of(&found, dir)?, found.incarnation)
-        }
-        _ => Ok(()),
+pub(crate) fn raise_format(dir: &Path, first_unused: SegmentId) -> Result<Seeds, Error> {
+    let found = read_identity(dir)?.ok_or_else(|| Error::IdentityMissing { dir: dir.into() })?;
+    if found.format == FORMAT_VERSION {
+        return Ok(found.seeds());
     }
+    let seeds = Seeds {
+        incarnation: found.incarnation,
+        secret_from: first_unused,
+        ..Seeds::random()
+    };
+    store_identity(dir, identity_of(&found, dir)?, seeds)?;
+    Ok(seeds)
 }
 
-fn store_identity(dir: &Path, identity: Identity, incarnation: u64) -> Result<(), Error> {
-    let file = IdentityFile::new(identity, incarnation);
+fn store_identity(dir: &Path, identity: Identity, seeds: Seeds) -> Result<(), Error> {
+    let file = IdentityFile::new(identity, seeds);
     let text = serde_json::to_vec_pretty(&file).expect("numbers have a text form");
     write_identity(dir, &text).map_err(Error::io("writing IDENTITY"))
 }

@@ -53,6 +53,9 @@ pub trait Disk: Send + Sync + 'static {
     fn allocate(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
         self.create(name, bytes)
     }
+    /// Durably replaces all bytes of a file by zeros. The file keeps its length and its space, which may then be only
+    /// [reserved](Disk::allocate). After an error or a crash, the contents are unknown.
+    fn erase(&self, name: &str) -> io::Result<()>;
     /// Creates an empty file that grows by writes at its end. The name must be unused. Neither the name nor the length is durable
     /// yet. [`DiskFile::sync_data`] makes the length durable together with the data.
     fn create_growing(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
@@ -266,6 +269,23 @@ impl Disk for FsDisk {
                 self.write_zeros(file, bytes, &no_pause)
             }
         })
+    }
+
+    fn erase(&self, name: &str) -> io::Result<()> {
+        let mut options = OpenOptions::new();
+        options.write(true).custom_flags(libc::O_NOFOLLOW);
+        let file = options.open(self.dir.join(name))?;
+        let bytes = file.metadata()?.len();
+        // `ZERO_RANGE` marks the extents as unwritten, and writes no data. A full file system may lack the space even for that change.
+        match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::ZERO_RANGE, 0, bytes) {
+            Ok(()) => {}
+            Err(Errno::OPNOTSUPP | Errno::INVAL | Errno::NOSPC | Errno::DQUOT) => {
+                self.write_zeros(&file, bytes, &no_pause)?;
+            }
+            Err(errno) => return Err(errno.into()),
+        }
+        self.syncs.inc();
+        file.sync_all()
     }
 
     fn create_growing(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {

@@ -25,10 +25,9 @@ impl StoppedLog {
     /// # Errors
     /// [`Error::Locked`] while a node runs. [`Error::Corrupt`] and the other errors that would prevent a node's start.
     pub fn open(dir: &Path) -> Result<Self, Error> {
-        // The incarnation is the log's random id, which seeds its checksums.
-        let (lock, _, incarnation) = directory::open_existing(dir)?;
+        let (lock, _, seeds) = directory::open_existing(dir)?;
         let disk = FsDisk::new(dir, Access::ReadOnly);
-        let mut scan = scanner(&disk, incarnation).scan()?;
+        let mut scan = scanner(&disk, seeds).scan()?;
         let lock = Arc::new(lock);
         // `scan.table` lists the log's segment files, and reads them from `disk` through memory maps. Returned blocks point into
         // these maps and may outlive `self`, so each map keeps the directory locked.

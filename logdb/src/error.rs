@@ -1,7 +1,8 @@
 //! The errors of opening, inspecting and repairing a log or a snapshot directory.
 //!
 //! All Raft groups of a node share one log. Its directory holds *segment* files, and each write to a segment is a *batch*. The
-//! directory's `IDENTITY` file records the node, the cluster, the format version and the log's random id, its *incarnation*.
+//! directory's `IDENTITY` file records the node, the cluster, the format version, the log's random id (its *incarnation*),
+//! and the secret that seeds its checksums.
 
 use std::path::PathBuf;
 

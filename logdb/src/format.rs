@@ -2,10 +2,10 @@
 //!
 //! All Raft groups of a node share one log. A *segment* is one file of that log, and a *batch* is one write to a segment. A batch
 //! has a [`Header`], then the *bodies*, and then the *items*. A body is the stored form of a *block*, a run of Raft entries with its
-//! own checksum. Each [`Item`] is one change of one group. The nth item that has a block describes the nth body.
+//! own checksum. Each [`Item`] is one change of one group, or of the node. The nth item that has a block describes the nth body.
 //!
 //! ```text
-//! segment: | batch | batch | … | zeros, or leftovers from an earlier use of the file |
+//! segment: | batch | batch | … | zeros |
 //! batch:   | header | bodies | items | zeros up to the next 4 KiB page boundary |
 //! item:    | u8 kind | u32 group | fields of the kind |
 //! ```
@@ -33,12 +33,12 @@ mod item;
 pub(crate) use batch::{Batch, Damage, Record, decode_records};
 pub(crate) use fields::Fields;
 pub(crate) use header::{Generation, HEADER_BYTES, Header, seal};
-pub(crate) use item::{BlockItem, Checkpoint, Item};
+pub(crate) use item::{BlockItem, Checkpoint, Item, NO_GROUP, NodeItem};
 
 /// The version of this format. It is stored in the log directory's `IDENTITY` file.
 ///
-/// The version also covers the engine's encodings in the log: descriptions and configuration changes. The segments of version 1 have the
-/// same layout, so such a log only gets a new `IDENTITY` file before its first write.
+/// The version also covers the engine's encodings in the log: descriptions and configuration changes. The module `migrate` describes
+/// the earlier version.
 pub const FORMAT_VERSION: u32 = 2;
 /// The page size in bytes. Each batch starts at a multiple of it.
 pub const PAGE_BYTES: u64 = 4096;

@@ -11,6 +11,7 @@
 //! The Raft index of an entry is called `LogIndex` in both files.
 
 mod group;
+mod node;
 
 pub(crate) use group::{Group, Position, Span};
 
@@ -21,9 +22,10 @@ use multiraft_engine::traits::{GroupWrite, StoredGroup};
 use multiraft_engine::types::{GroupId, Index as LogIndex, Term};
 use rustc_hash::FxHashMap;
 
-use crate::format::{Checkpoint, Item};
+use crate::format::{Checkpoint, Item, NodeItem};
 use crate::reclaim::Reclaiming;
 use crate::segment::SegmentTable;
+use node::Node;
 
 /// The index of all groups. It does not own the [`SegmentTable`], which holds each segment's count of live bytes.
 #[derive(Debug, Default)]
@@ -32,6 +34,8 @@ pub(crate) struct Index {
     groups: FxHashMap<GroupId, Box<Group>>,
     /// The keys of `groups`, in order.
     ids: BTreeSet<GroupId>,
+    /// The node record.
+    pub(crate) node: Node,
     /// Tracks compacted entries that still take disk space, so that the engine can be notified when that space is freed.
     pub(crate) reclaiming: Reclaiming,
 }
@@ -72,6 +76,13 @@ impl Index {
         (sequence, offset): (u64, u32),
         table: &mut SegmentTable,
     ) {
+        if let Item::Node(item) = item {
+            return self.apply_to_node(item, sequence, table);
+        }
+        // A replay can meet a flag before its group, if the group's older items were moved. The move has then repeated the flag.
+        if *item == Item::Forgotten && !self.groups.contains_key(&id) {
+            return;
+        }
         if *item == Item::Remove {
             if let Some(mut removed) = self.groups.remove(&id) {
                 removed.release_all(sequence, table);
@@ -91,6 +102,19 @@ impl Index {
         if group.last_dead_entry > previous_last_dead_entry && group.newest_dead_batch > 0 {
             self.reclaiming
                 .add(id, group.last_dead_entry, group.newest_dead_batch, sequence);
+        }
+    }
+
+    fn apply_to_node(&mut self, item: &NodeItem, sequence: u64, table: &mut SegmentTable) {
+        match item {
+            NodeItem::Record(record) => self.node.set_record(record.clone(), sequence, table),
+            NodeItem::Forgotten => self.node.set_forgotten(sequence, table),
+            NodeItem::AllForgotten => {
+                self.node.set_forgotten(sequence, table);
+                for group in self.groups.values_mut() {
+                    group.may_have_forgotten = true;
+                }
+            }
         }
     }
 
@@ -128,6 +152,6 @@ fn stored_group(id: GroupId, group: &Group) -> StoredGroup {
         hard_state,
         compacted,
         terms,
-        may_have_forgotten: false,
+        may_have_forgotten: group.may_have_forgotten,
     }
 }

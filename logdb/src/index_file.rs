@@ -19,7 +19,7 @@
 //!   only durable batches.
 //! - **The active segment has no index file while it is written.** If the file from a clean shutdown stayed, and the next process
 //!   appended and crashed, recovery would end the log where that stale file ends.
-//! - The checksum is seeded with the segment's `Generation`: the log's random id and the segment's id. An index file of another
+//! - The checksum is seeded with the segment's `Generation`: the log's secret and the segment's id. An index file of another
 //!   log or segment is therefore never accepted.
 //!
 //! Recovery from an index file does not verify the blocks. Each block is verified when it is read, against the checksum in its
@@ -301,7 +301,7 @@ mod tests {
         }
         assert_eq!(index_file.encoded_batches.len(), 3);
         let generation = Generation {
-            incarnation: 5,
+            seed: 5,
             segment: SegmentId(3),
         };
         let disk = SimDisk::new();
@@ -318,7 +318,7 @@ mod tests {
         index_file.push(&header(7, 0), &[]);
         index_file.push(&header(8, 0), &[]);
         let generation = Generation {
-            incarnation: 5,
+            seed: 5,
             segment: SegmentId(3),
         };
         let disk = SimDisk::new();
@@ -343,7 +343,7 @@ mod tests {
             );
         }
         let other = Generation {
-            incarnation: 6,
+            seed: 6,
             ..generation
         };
         assert!(IndexFile::decode(&bytes, other).is_none());

@@ -19,6 +19,7 @@ use crate::index::Group;
 use crate::recover::{IndexFileUse, Scanner};
 use crate::repair_file::Repairs;
 use crate::reserve::spare_number;
+use crate::seeds::Seeds;
 use crate::segment::{Segment, SegmentId};
 use crate::segment_reader::SegmentReader;
 
@@ -108,7 +109,7 @@ pub struct VerifyReport {
     /// The total size of the valid batches.
     pub bytes: u64,
     /// The total size of the pages that neither belong to a valid batch nor have a batch header. Such a page was never written, for
-    /// example, or is left from an earlier use of the file.
+    /// example.
     pub unused_bytes: u64,
     /// Corruption in data that was durable. Either the log does not open, or the affected entries cannot be read.
     pub problems: Vec<Problem>,
@@ -137,9 +138,9 @@ pub struct Problem {
 /// # Errors
 /// [`Error::Locked`] while a node runs. Also any error that would prevent a node's start, such as [`Error::Corrupt`].
 pub fn inspect(dir: &Path) -> Result<Report, Error> {
-    let (_lock, identity, incarnation) = directory::open_existing(dir)?;
+    let (_lock, identity, seeds) = directory::open_existing(dir)?;
     let disk = FsDisk::new(dir, Access::ReadOnly);
-    let scanner = scanner(&disk, incarnation);
+    let scanner = scanner(&disk, seeds);
     let scan = scanner.scan()?;
     let file_names = disk.list().map_err(Error::io("listing segments"))?;
     let is_segment_or_spare =
@@ -167,7 +168,7 @@ pub fn inspect(dir: &Path) -> Result<Report, Error> {
     Ok(Report {
         cluster_id: identity.cluster_id,
         node: identity.node.get(),
-        incarnation,
+        incarnation: seeds.incarnation,
         last_sequence: scan.last_sequence,
         empty_files: file_count - segments.len(),
         segments,
@@ -236,9 +237,9 @@ fn group_report(stored: &StoredGroup) -> GroupReport {
 /// # Errors
 /// [`Error::Locked`] while a node runs, and I/O errors. Corruption is not an error: the report lists it.
 pub fn verify(dir: &Path) -> Result<VerifyReport, Error> {
-    let (_lock, _, incarnation) = directory::open_existing(dir)?;
+    let (_lock, _, seeds) = directory::open_existing(dir)?;
     let disk = FsDisk::new(dir, Access::ReadOnly);
-    let scanner = scanner(&disk, incarnation);
+    let scanner = scanner(&disk, seeds);
     let mut verifier = Verifier::default();
     for id in scanner.segment_ids()? {
         match scanner.load(id) {
@@ -254,7 +255,7 @@ pub fn verify(dir: &Path) -> Result<VerifyReport, Error> {
     }
     let mut report = verifier.finish();
     // A repair of the log records the corrupt regions that it gives up. Problems in those regions are listed separately.
-    let repairs = Repairs::load(&disk, incarnation)?;
+    let repairs = Repairs::load(&disk, seeds.incarnation)?;
     let is_repaired = |p: &mut Problem| repairs.covers(p.segment, p.offset);
     report.given_up = report.problems.extract_if(.., is_repaired).collect();
     // The checks above look at single batches. Only the scan that a node runs at its start also finds missing files, and gaps in
@@ -276,10 +277,10 @@ pub fn verify(dir: &Path) -> Result<VerifyReport, Error> {
 }
 
 /// Returns a read-only scanner that reads the segments themselves, instead of the index files that summarize them.
-pub(crate) fn scanner(disk: &FsDisk, incarnation: u64) -> Scanner<'_> {
+pub(crate) fn scanner(disk: &FsDisk, seeds: Seeds) -> Scanner<'_> {
     Scanner {
         disk,
-        incarnation,
+        seeds,
         access: Access::ReadOnly,
         index_files: IndexFileUse::Ignored,
     }

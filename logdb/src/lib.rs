@@ -25,7 +25,7 @@
 //! | `state`, `writer` | Appends and reads, and group commit |
 //! | `open`, `recover`, `index_file` | Startup, recovery after a crash, and the index files that it reads instead of full segments |
 //! | `compact`, `reserve`, `background` | Freeing old segments, the pool of files for new ones, and the thread for both |
-//! | `directory` | The directory's lock and identity |
+//! | `directory`, `seeds`, `migrate` | The directory's lock and identity, the secret in the checksums, and the earlier format |
 //! | `inspect`, `dump` | Reading the log of a stopped node |
 //! | `damage`, `repair`, `repair_file` | Finding corruption, and discarding the entries of the groups that it affects |
 //! | `snapshots` | The snapshot files, which have a directory of their own |
@@ -38,8 +38,8 @@
 //!   further appends.
 //! - A [`GroupWrite`] survives a crash completely or not at all. If it survives, so do
 //!   all writes that were appended before it.
-//! - Recovery truncates a torn tail. It never truncates a corrupt batch that is known to have been durable: it reports the
-//!   location, and refuses to open the log.
+//! - Recovery cuts a torn tail, and flags the groups that [may have forgotten](StoredGroup::may_have_forgotten) writes in it. It never
+//!   cuts a corrupt batch that is known to have been durable: it reports the location, and refuses to open the log.
 //!
 //! The log has no manifest file. Segment ids order the files, and each batch header names the oldest segment that is
 //! still needed.
@@ -67,6 +67,7 @@ mod index_file;
 mod inspect;
 mod map;
 mod metrics;
+mod migrate;
 mod open;
 mod open_segments;
 mod options;
@@ -77,6 +78,7 @@ mod repair;
 mod repair_file;
 mod reserve;
 mod scrub;
+mod seeds;
 mod segment;
 mod segment_reader;
 #[cfg(any(test, feature = "sim"))]
@@ -98,7 +100,7 @@ use std::thread::JoinHandle;
 use multiraft_engine::block::{Block, lists};
 use multiraft_engine::space::Priority;
 use multiraft_engine::traits::{
-    GroupWrite, Log, LogError, LogObserver, Room, StoredGroup, WriteBatch,
+    GroupWrite, Log, LogError, LogObserver, Room, StoredGroup, StoredNode, WriteBatch,
 };
 use multiraft_engine::types::{GroupId, Index};
 use parking_lot::Mutex;
@@ -177,7 +179,7 @@ impl LogDb {
     /// Returns the incarnation: the random id that the directory got at its creation. A wiped node that returns under its old
     /// node id has a new incarnation, from which its peers see that it has lost its votes.
     pub fn incarnation(&self) -> u64 {
-        self.shared.incarnation
+        self.shared.seeds.incarnation
     }
 
     /// Returns the ids of the stored groups, in ascending order.
@@ -302,6 +304,10 @@ impl Log for LogDb {
 
     fn take_stored_groups(&self) -> Vec<StoredGroup> {
         std::mem::take(&mut self.shared.state.lock().stored)
+    }
+
+    fn stored_node(&self) -> StoredNode {
+        self.shared.state.lock().stored_node.clone()
     }
 
     fn room(&self) -> Room {

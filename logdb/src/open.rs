@@ -3,6 +3,7 @@
 //! [`LogDb::open`] locks the directory, recovers the log ([`crate::recover`]), and starts the log's threads. [`LogDb::open_on`] only
 //! recovers the log, and leaves the work of those threads to its caller.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -13,10 +14,12 @@ use crate::background::Background;
 use crate::directory::{self, DirectoryLock, IncarnationOrigin};
 use crate::disk::{Access, Disk, FsDisk};
 use crate::error::Error;
-use crate::handoff::Handoff;
+use crate::handoff::{Handoff, Turn};
 use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::recover::{IndexFileUse, Recovered, Scanner, make_writable};
+use crate::seeds::Seeds;
+use crate::segment::SegmentId;
 use crate::writer::{Shared, Writer};
 use crate::{LogDb, scrub};
 
@@ -38,16 +41,16 @@ impl LogDb {
     /// As [`LogDb::open`].
     pub fn open_with(disk: Arc<dyn Disk>, options: Options) -> Result<Arc<Self>, Error> {
         options.validate()?;
-        let (lock, incarnation, origin) = directory::open(&options.dir, options.identity)?;
+        let (lock, seeds, origin) = directory::open(&options.dir, options.identity)?;
         let (dir, identity) = (options.dir.clone(), options.identity);
         // The incarnation is a random id by which peers recognize this directory. If the directory has a stored id but its log is
         // empty, the log may have lost votes that were cast under that id. The directory then gets a new id.
-        let incarnation_if_empty = |incarnation| match origin {
-            IncarnationOrigin::Generated => Ok(incarnation),
-            IncarnationOrigin::Stored => directory::renew(&dir, identity),
+        let before_writes = |first_unused| match (first_unused, origin) {
+            (Some(first_unused), _) => directory::raise_format(&dir, first_unused),
+            (None, IncarnationOrigin::Generated) => Ok(seeds),
+            (None, IncarnationOrigin::Stored) => directory::renew(&dir, identity),
         };
-        let (mut log, writer) = Self::recover(disk, incarnation, incarnation_if_empty, options)?;
-        directory::raise_format(&dir)?; // a log that fails to recover keeps its format
+        let (mut log, writer) = Self::recover(disk, seeds, before_writes, options)?;
         let lock = Arc::new(lock);
         log.shared
             .state
@@ -88,7 +91,8 @@ impl LogDb {
     }
 
     /// Recovers a log without a lock file, an identity file or threads. The caller drives the returned [`Writer`], as a simulator
-    /// does. `incarnation` is the value for [`LogDb::incarnation`]. `options.dir` is not used.
+    /// does. `incarnation` is the value for [`LogDb::incarnation`], and also seeds the checksums in place of a secret. `options.dir`
+    /// is not used.
     ///
     /// # Errors
     /// As [`LogDb::open`].
@@ -97,15 +101,19 @@ impl LogDb {
         incarnation: u64,
         options: Options,
     ) -> Result<(Arc<Self>, Writer), Error> {
-        let (log, writer) = Self::recover(disk, incarnation, Ok, options)?;
+        let seeds = Seeds::without_secret(incarnation);
+        let (log, writer) = Self::recover(disk, seeds, |_| Ok(seeds), options)?;
         Ok((Arc::new(log), writer))
     }
 
-    /// Recovers the log on `disk`. `incarnation` is the directory's random id. An empty log uses `incarnation_if_empty(incarnation)`.
-    fn recover(
+    /// Recovers the log on `disk`, which is read with `seeds`.
+    ///
+    /// `before_writes` is called after a successful scan, and returns the seeds for the writes. Its argument is the segment after the
+    /// active one, or `None` if the log is empty.
+    pub(crate) fn recover(
         disk: Arc<dyn Disk>,
-        incarnation: u64,
-        incarnation_if_empty: impl FnOnce(u64) -> Result<u64, Error>,
+        seeds: Seeds,
+        before_writes: impl FnOnce(Option<SegmentId>) -> Result<Seeds, Error>,
         mut options: Options,
     ) -> Result<(Self, Writer), Error> {
         options.validate()?;
@@ -114,31 +122,27 @@ impl LogDb {
         }
         let scanner = Scanner {
             disk: &*disk,
-            incarnation,
+            seeds,
             access: Access::ReadWrite,
             index_files: IndexFileUse::Used,
         };
         let scan = scanner.scan()?;
         // A log that an operator has repaired does not count as empty, even if it has no batch.
         let is_empty = scan.last_sequence == 0 && scan.repairs.list.is_empty();
-        let incarnation = if is_empty {
-            incarnation_if_empty(incarnation)?
-        } else {
-            incarnation
-        };
+        let seeds = before_writes((!is_empty).then(|| scan.table.active().id.next()))?;
         let Recovered {
             state,
             reserve,
             index_file,
             unverified,
-        } = make_writable(scan, disk, incarnation, &options)?;
+        } = make_writable(scan, disk, seeds, &options)?;
         let durable = state.durable;
         let shared = Arc::new(Shared {
             state: Handoff::new(state, durable),
             observer: Mutex::new(None),
             reserve,
             options,
-            incarnation,
+            seeds,
             metrics: Metrics::default(),
             entries: Counter::default(),
             large_batch_micros: Counter::default(),
@@ -153,6 +157,17 @@ impl LogDb {
             lock: Mutex::new(None),
             unverified,
         };
-        Ok((log, Writer::new(shared, index_file)))
+        let mut writer = Writer::new(shared, index_file);
+        // If recovery has cut a tail, the batch with its flags is pending.
+        match writer.turn() {
+            Turn::Idle | Turn::Worked => Ok((log, writer)),
+            Turn::Full | Turn::Fenced => {
+                let cause = log.shared.state.lock().fenced.clone();
+                let cause = cause.map_or(io::ErrorKind::StorageFull.into(), |cause| {
+                    io::Error::new(cause.kind(), cause)
+                });
+                Err(Error::io("recording the cut of the log")(cause))
+            }
+        }
     }
 }

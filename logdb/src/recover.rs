@@ -21,20 +21,25 @@
 //! 2. [`replay`] reads that segment and the later ones, and applies their batches to a [`Scan`], which holds the index. A segment may have
 //!    an *index file*, a summary of its batches on disk, which is then read instead of the segment.
 //! 3. [`replay`] also decides whether the place where the valid batches end is a torn tail or corruption.
-//! 4. [`writable`] erases a torn tail, and prepares the directory for new writes.
+//! 4. [`writable`] prepares the directory for new writes. After a crash, [`cut`] replaces a torn [`tail`] by flags that name the groups that
+//!    may have forgotten writes, and keeps its bytes in a [`cut_file`].
 
+mod cut;
+mod cut_file;
 mod oldest;
 mod replay;
 mod scan;
+mod tail;
 mod writable;
 
 pub(crate) use writable::{Recovered, make_writable};
 
 use crate::disk::{Access, Disk};
 use crate::error::Error;
-use crate::format::{Generation, Header, PAGE_BYTES};
+use crate::format::{Header, PAGE_BYTES};
 use crate::index_file::{IndexFile, Stored};
 use crate::repair_file::Repairs;
+use crate::seeds::Seeds;
 use crate::segment::SegmentId;
 use crate::segment_reader::SegmentReader;
 use replay::{End, corrupt, is_next};
@@ -43,8 +48,7 @@ use scan::Scan;
 /// Reads the segments of a log, without changing them.
 pub(crate) struct Scanner<'a> {
     pub(crate) disk: &'a dyn Disk,
-    /// The random id of the log's directory, which seeds the checksums together with the segment's id.
-    pub(crate) incarnation: u64,
+    pub(crate) seeds: Seeds,
     pub(crate) access: Access,
     /// Whether index files are read instead of their segments. Tools that verify every byte ignore them.
     pub(crate) index_files: IndexFileUse,
@@ -82,7 +86,7 @@ impl Scanner<'_> {
             file.sync_data().map_err(Error::io("syncing a segment"))?;
             file.drop_cache().map_err(Error::io("reading a segment"))?;
         }
-        let generation = self.generation(id);
+        let generation = self.seeds.generation(id);
         let reader =
             SegmentReader::new(file, generation).map_err(Error::io("reading a segment"))?;
         reader.check_length()?;
@@ -104,12 +108,12 @@ impl Scanner<'_> {
             Ok(page_exists)
         });
         let page_exists = read.map_err(Error::io("reading a segment"))?;
-        Ok(page_exists && Header::decode(&page, self.generation(id)).is_some())
+        Ok(page_exists && Header::decode(&page, self.seeds.generation(id)).is_some())
     }
 
     /// Scans the whole log. Fails on corruption that no repair covers, and on a gap in a group's entries.
     pub(crate) fn scan(&self) -> Result<Scan, Error> {
-        let scan = self.scan_with(Repairs::load(self.disk, self.incarnation)?)?;
+        let scan = self.scan_with(Repairs::load(self.disk, self.seeds.incarnation)?)?;
         let gap = scan.index.check_gapless();
         gap.map_err(|(group, index)| Error::Gap { group, index })?;
         Ok(scan)
@@ -159,7 +163,7 @@ impl Scanner<'_> {
             }
             let reader = last_reader.take_if(|reader| reader.generation.segment == id);
             let reader = reader.map_or_else(|| self.load(id), Ok)?;
-            let new_end = self.scan_segment(&mut scan, &reader, end)?;
+            let new_end = Self::scan_segment(&mut scan, &reader, end)?;
             if is_first && new_end.offset == 0 && recorded_oldest.is_some() {
                 return Err(corrupt(new_end)); // the oldest needed segment has no valid batch
             }
@@ -194,14 +198,6 @@ impl Scanner<'_> {
         if !self.uses_index_files(repairs) {
             return None;
         }
-        IndexFile::load(self.disk, self.generation(id))
-    }
-
-    /// Returns a segment's `Generation`: the directory's id and the segment's id, which together seed its checksums.
-    fn generation(&self, segment: SegmentId) -> Generation {
-        Generation {
-            incarnation: self.incarnation,
-            segment,
-        }
+        IndexFile::load(self.disk, self.seeds.generation(id))
     }
 }

@@ -32,6 +32,7 @@ use crate::index::Index;
 use crate::inspect::Problem;
 use crate::recover::{IndexFileUse, Scanner};
 use crate::repair_file::{Loss, QuarantinedGroup, Repair, Repairs};
+use crate::seeds::Seeds;
 use crate::segment::SegmentId;
 
 /// Bytes copied at a time.
@@ -62,9 +63,9 @@ pub type Describe<'a> = &'a dyn Fn(GroupId, Option<&[u8]>) -> Bytes;
 /// # Errors
 /// [`Error::Locked`] while a node runs, [`Error::MissingSegment`], and I/O errors. Corruption is reported in the plan.
 pub fn plan_repair(dir: &Path) -> Result<RepairPlan, Error> {
-    let (_lock, _, incarnation) = directory::open_existing(dir)?;
+    let (_lock, _, seeds) = directory::open_existing(dir)?;
     let disk = FsDisk::new(dir, Access::ReadOnly);
-    Ok(Survey::new(&disk, incarnation, Access::ReadOnly)?.plan())
+    Ok(Survey::new(&disk, seeds, Access::ReadOnly)?.plan())
 }
 
 /// Copies the corrupt segments into the directory `copies`, which it creates, and quarantines `groups`. The log then opens with
@@ -74,7 +75,8 @@ pub fn plan_repair(dir: &Path) -> Result<RepairPlan, Error> {
 /// fails if the earlier attempt has left one there.
 ///
 /// Afterwards, the log holds only two things for a quarantined group: the description that `describe` returns, and the newest
-/// readable term and vote.
+/// readable term and vote. The newest readable node record stays. If a header or items are lost, the log reports that the node
+/// [may have forgotten](multiraft_engine::traits::StoredNode::may_have_forgotten) writes.
 ///
 /// # Errors
 /// - The errors of [`plan_repair`].
@@ -87,14 +89,15 @@ pub fn repair(
     groups: &BTreeSet<GroupId>,
     describe: Describe<'_>,
 ) -> Result<RepairPlan, Error> {
-    let (_lock, _, incarnation) = directory::open_existing(dir)?;
+    let (_lock, _, seeds) = directory::open_existing(dir)?;
     let disk = FsDisk::new(dir, Access::ReadWrite);
-    let survey = Survey::new(&disk, incarnation, Access::ReadWrite)?;
+    let survey = Survey::new(&disk, seeds, Access::ReadWrite)?;
     survey.check(groups)?;
     if !survey.regions.is_empty() {
         directory::create_dir(copies).map_err(Error::io("making the directory for copies"))?;
         let copies = FsDisk::new(copies, Access::ReadWrite);
-        directory::raise_format(dir)?;
+        let last_file = survey.scanner.segment_ids()?.pop().unwrap_or_default();
+        directory::raise_format(dir, last_file.next())?;
         survey.repair(&copies, groups, describe)?;
     }
     Ok(survey.plan())
@@ -120,15 +123,15 @@ pub(crate) struct Survey<'a> {
 }
 
 impl<'a> Survey<'a> {
-    /// Analyses the log on `disk`. `incarnation` is the log's random id.
-    pub(crate) fn new(disk: &'a dyn Disk, incarnation: u64, access: Access) -> Result<Self, Error> {
+    /// Analyses the log on `disk`.
+    pub(crate) fn new(disk: &'a dyn Disk, seeds: Seeds, access: Access) -> Result<Self, Error> {
         let scanner = Scanner {
             disk,
-            incarnation,
+            seeds,
             access,
             index_files: IndexFileUse::Ignored,
         };
-        let earlier_repairs = Repairs::load(disk, incarnation)?;
+        let earlier_repairs = Repairs::load(disk, seeds.incarnation)?;
         // The walk reads all segments, and finds the holes that no earlier repair has recorded.
         let findings = Walk::new(&scanner, &earlier_repairs)?.run()?;
         // The scan rebuilds the index of the groups' data, and skips the holes of the repairs that it is given. The new holes are therefore
@@ -144,6 +147,7 @@ impl<'a> Survey<'a> {
                 .map(|region| region.hole.clone())
                 .collect(),
             groups: Vec::new(),
+            flags_node: false,
         };
         if !findings.regions.is_empty() {
             repairs.list.push(provisional);
@@ -242,6 +246,7 @@ impl<'a> Survey<'a> {
                 .map(|region| region.hole.clone())
                 .collect(),
             groups: groups.iter().map(quarantine).collect(),
+            flags_node: self.may_hide_groups(),
         });
         // Before anything is written, a trial scan checks that the repaired log has no gaps.
         let repaired = self.scanner.scan_with(repairs.clone())?;
@@ -255,7 +260,7 @@ impl<'a> Survey<'a> {
         copies
             .sync_dir()
             .map_err(Error::io("copying a damaged segment"))?;
-        repairs.store(disk, self.scanner.incarnation)
+        repairs.store(disk, self.scanner.seeds.incarnation)
     }
 }
 

@@ -104,6 +104,9 @@ pub(crate) struct Repair {
     pub(crate) oldest: u64,
     pub(crate) holes: Vec<Hole>,
     pub(crate) groups: Vec<QuarantinedGroup>,
+    /// Whether a header or items are lost, and with them perhaps a node record or a whole group. The node may then have forgotten writes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) flags_node: bool,
 }
 
 /// All repairs of a log, oldest first.

@@ -37,12 +37,13 @@ use multiraft_engine::space::Account;
 use parking_lot::{Condvar, Mutex};
 
 use crate::disk::{Disk, DiskFile};
+use crate::seeds::Seeds;
 use crate::segment::SegmentId;
 use index_files::QueuedIndexFile;
 use pool::FilePool;
 use recycle::RetiredSegment;
 
-/// A file that has its segment's name, and holds no batch of that segment yet.
+/// A file that has its segment's name, and holds only zeroes.
 pub(crate) struct Prepared {
     pub(crate) id: SegmentId,
     pub(crate) file: Arc<dyn DiskFile>,
@@ -103,8 +104,7 @@ pub(crate) struct ExistingFiles {
 /// The files that are kept ready for the writer: the prepared segment and the spares.
 pub(crate) struct Reserve {
     disk: Arc<dyn Disk>,
-    /// The random id of the log's directory.
-    incarnation: u64,
+    seeds: Seeds,
     segment_bytes: u64,
     /// A retired segment is kept as a spare only while there are fewer spares than this. Otherwise it is deleted.
     max_spares: usize,
@@ -126,7 +126,7 @@ impl Reserve {
     /// Creates the reserve from the files that recovery has found. `next_id` is the id after the active segment's.
     pub(crate) fn new(
         disk: Arc<dyn Disk>,
-        incarnation: u64,
+        seeds: Seeds,
         options: &crate::Options,
         existing: ExistingFiles,
         next_id: SegmentId,
@@ -141,7 +141,7 @@ impl Reserve {
         let measured_disk = Arc::clone(&disk);
         Self {
             disk,
-            incarnation,
+            seeds,
             segment_bytes: options.segment_bytes,
             max_spares: (options.max_spares as usize).max(1),
             preallocated: (options.preallocated as usize).max(1),

@@ -35,15 +35,9 @@ pub(crate) fn run(shared: &Shared, segments: &[SegmentId]) {
                 continue;
             }
         };
-        // The generation is the log's random id and the segment's id. Batch checksums depend on it, so that old data in a reused
-        // file is not mistaken for a batch.
-        let generation = Generation {
-            incarnation: shared.incarnation,
-            segment: *id,
-        };
         let check = SegmentCheck {
             file: file.as_ref(),
-            generation,
+            generation: shared.seeds.generation(*id),
         };
         let mut offset = 0;
         let mut previous_had_no_header = false;

@@ -10,12 +10,13 @@
 //! Batches have consecutive sequence numbers. A parameter named `durable` is the sequence number of the newest durable batch.
 //!
 //! Invariant: neither segment ids nor batch sequence numbers have gaps. A batch is therefore found by its sequence number alone,
-//! at a cost of four bytes of memory for each batch.
+//! at a cost of four bytes of memory for each stored batch.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::disk::{Disk, DiskFile};
@@ -60,8 +61,12 @@ pub(crate) struct Segment {
     pub(crate) file_bytes: u64,
     /// The sequence number of its first batch.
     first_sequence: u64,
-    /// The start of each batch, in pages from the start of the file.
+    /// The sequence number after its last batch, whether stored or lost.
+    next_sequence: u64,
+    /// The start of each stored batch, in pages from the start of the file. The file's pages thus bound the length of this list.
     batch_pages: Vec<u32>,
+    /// The sequence numbers of the batches that were lost in each hole. They have no live items, and are never read.
+    lost: Vec<Range<u64>>,
     /// The byte offset after its last batch, where the next batch starts.
     pub(crate) end: u64,
     /// The bytes of its live items.
@@ -82,7 +87,9 @@ impl Segment {
             handles: RefCell::new(OpenSegment::new(file)),
             file_bytes,
             first_sequence,
+            next_sequence: first_sequence,
             batch_pages: Vec::new(),
+            lost: Vec::new(),
             end: 0,
             live_bytes: 0,
             last_superseded_by: 0,
@@ -91,7 +98,15 @@ impl Segment {
 
     /// Returns the sequence number of the last batch, or `first_sequence - 1` if the segment is empty.
     pub(crate) fn last_sequence(&self) -> u64 {
-        self.first_sequence + self.batch_pages.len() as u64 - 1
+        self.next_sequence - 1
+    }
+
+    /// Returns the offset of a stored batch of this segment.
+    fn offset_of(&self, sequence: u64) -> u64 {
+        let earlier_holes = self.lost.iter().filter(|lost| lost.end <= sequence);
+        let lost: u64 = earlier_holes.map(|lost| lost.end - lost.start).sum();
+        let nth = usize::try_from(sequence - self.first_sequence - lost).expect("in memory");
+        u64::from(self.batch_pages[nth]) * PAGE_BYTES
     }
 
     /// Returns whether a reader holds the segment's file or mapped bytes.
@@ -168,11 +183,12 @@ impl SegmentTable {
         let batch = self.unwritten.remove(&sequence).unwrap_or_default();
         let active = self.segments.back_mut().expect("a segment is active");
         assert!(
-            active.first_sequence + active.batch_pages.len() as u64 == sequence,
+            active.next_sequence == sequence,
             "batches lie in order of sequence"
         );
         let page = u32::try_from(active.end / PAGE_BYTES).expect("a file of less than 16 TiB");
         active.batch_pages.push(page);
+        active.next_sequence += 1;
         active.end += padded_bytes;
         active.live_bytes += batch.live_bytes;
         active.last_superseded_by = active.last_superseded_by.max(batch.last_superseded_by);
@@ -180,11 +196,16 @@ impl SegmentTable {
 
     /// Advances the active segment to offset `end`, past a *hole*: a corrupt range that an operator's repair of the log has
     /// discarded. The hole held the batches `sequences`.
-    pub(crate) fn skip_hole(&mut self, sequences: std::ops::Range<u64>, end: u64) {
-        for sequence in sequences {
-            self.place(sequence, 0); // a lost batch has no live items, so it is never read
-        }
+    pub(crate) fn skip_hole(&mut self, sequences: Range<u64>, end: u64) {
         let active = self.segments.back_mut().expect("a segment is active");
+        if !sequences.is_empty() {
+            assert!(
+                active.next_sequence == sequences.start,
+                "batches lie in order of sequence"
+            );
+            active.next_sequence = sequences.end;
+            active.lost.push(sequences);
+        }
         assert!(active.end <= end, "a hole that ends before it begins");
         active.end = end;
     }
@@ -287,9 +308,7 @@ impl SegmentTable {
     /// Returns the contents of the segment that holds a written batch, and the batch's offset in it.
     pub(crate) fn locate(&self, sequence: u64) -> Option<(Contents, u64)> {
         let segment = &self.segments[self.segment_position_of(sequence)?];
-        let nth = usize::try_from(sequence - segment.first_sequence).expect("in memory");
-        let contents = self.contents(segment);
-        Some((contents, u64::from(segment.batch_pages[nth]) * PAGE_BYTES))
+        Some((self.contents(segment), segment.offset_of(sequence)))
     }
 
     /// Returns the length of a segment's file, if the segment is in use.

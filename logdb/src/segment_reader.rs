@@ -45,8 +45,7 @@ impl Region {
 /// An open segment file and its current window.
 pub(crate) struct SegmentReader {
     pub(crate) file: Arc<dyn DiskFile>,
-    /// The log's id and the segment's id. They seed the checksums. The log reuses old files for new segments, and the seed makes the
-    /// data from a file's earlier use invalid.
+    /// The log's secret and the segment's id, which seed the checksums.
     pub(crate) generation: Generation,
     /// The file's length.
     bytes: u64,
@@ -126,6 +125,11 @@ impl SegmentReader {
 
     pub(crate) fn batch_at(&self, offset: u64) -> Result<Batch, Damage> {
         Batch::decode(&self.batch_bytes(offset), self.generation)
+    }
+
+    /// Returns the batch at `offset` if its header and its items are valid, whatever its blocks hold.
+    pub(crate) fn items_at(&self, offset: u64) -> Result<Batch, Damage> {
+        Batch::decode_items(&self.batch_bytes(offset), self.generation)
     }
 
     /// Returns the bytes of the batch at `offset`, or at least one page if no valid header is there.
@@ -223,7 +227,7 @@ mod tests {
     #[test]
     fn a_read_error_is_not_mistaken_for_the_end_of_the_log() {
         let generation = Generation {
-            incarnation: 1,
+            seed: 1,
             segment: SegmentId(1),
         };
         let load = |readable| {

@@ -7,12 +7,14 @@
 //! - A file that has grown since its last sync may lose some of that growth.
 //!
 //! Syncs can also fail, and the disk can fill up. A crash of the process alone loses nothing that was written.
+//! [`SimDisk::damage_last_batches`] damages the end of a log after it was synced.
 #![allow(
     clippy::missing_panics_doc,
     clippy::unwrap_used,
     reason = "a wrong use of it is a broken test"
 )]
 
+mod damage;
 mod marks;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,7 +43,7 @@ struct Inode {
     cached: Vec<u8>,
     dirty: BTreeSet<usize>,
     growth: Growth,
-    /// The offset from which the file's space is allocated but not written yet. `None` unless `allocate` has created the file.
+    /// The offset from which the file's space is allocated but not written yet. `None` unless the file was allocated or erased.
     unwritten_from: Option<usize>,
     /// Bytes that the device cannot read.
     unreadable: Option<Range<usize>>,
@@ -329,6 +331,14 @@ impl Disk for SimDisk {
             inode.lock().unwritten_from = Some(0);
         }
         Ok(file)
+    }
+
+    fn erase(&self, name: &str) -> io::Result<()> {
+        let file = self.open(name)?;
+        file.write_all_at(&vec![0; usize::try_from(file.len()?).unwrap()], 0)?;
+        file.sync_data()?;
+        self.state.lock().names[name].lock().unwritten_from = Some(0);
+        Ok(())
     }
 
     fn create_growing(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {

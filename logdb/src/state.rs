@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-use multiraft_engine::traits::{LogError, StoredGroup};
+use multiraft_engine::traits::{LogError, StoredGroup, StoredNode};
 
 use crate::batch::{PendingBatch, SpareVectors};
 use crate::cache::BatchCache;
@@ -57,6 +57,8 @@ pub(crate) struct State {
     pub(crate) closing: bool,
     /// The groups that recovery has found, until the engine takes them.
     pub(crate) stored: Vec<StoredGroup>,
+    /// The node record that recovery has found.
+    pub(crate) stored_node: StoredNode,
     /// The batch that is being written, and the most recently written ones.
     pub(crate) cache: BatchCache,
     /// The emptied vectors of a written batch, whose allocations the next batch reuses.
@@ -68,6 +70,7 @@ impl State {
     pub(crate) fn new(index: Index, table: SegmentTable, durable: u64, oldest: SegmentId) -> Self {
         Self {
             stored: index.stored_groups(),
+            stored_node: index.node.state.clone(),
             index,
             table,
             pending: VecDeque::new(),

@@ -14,7 +14,7 @@
 //!   3. the log acknowledges data that is not on disk.
 //! - The observer is notified of a batch only after its sync.
 //!
-//! Recovery cannot tell a corrupt last batch from a torn write, and silently discards that batch. Once batch n + 1 exists, its header
+//! Recovery cannot tell a corrupt last batch from a torn write, and discards that batch. Once batch n + 1 exists, its header
 //! *proves* that batch n was durable, so recovery reports a corruption in batch n as an error. While the last batch has data, no header
 //! proves it (`is_tail_unproven`). An idle log therefore appends an empty batch, which gives that proof and has nothing to lose itself.
 
@@ -28,12 +28,12 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
 use crate::batch::{PendingBatch, SpareVectors};
-use crate::format::Generation;
 use crate::handoff::{BatchWriter, Handoff, Turn};
 use crate::index_file::{Ending, IndexFile};
 use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::reserve::Reserve;
+use crate::seeds::Seeds;
 use crate::segment::{Segment, SegmentId};
 use crate::state::State;
 use crate::zeroing::Zeroing;
@@ -56,8 +56,7 @@ pub(crate) struct Shared {
     /// The reserve of preallocated files for the next segments. It also tracks the free disk space.
     pub(crate) reserve: Reserve,
     pub(crate) options: Options,
-    /// The log's random id.
-    pub(crate) incarnation: u64,
+    pub(crate) seeds: Seeds,
     pub(crate) metrics: Metrics,
     /// The number of entries that have become durable. It is not in [`Metrics`], because a new public field would break the API.
     pub(crate) entries: Counter,
@@ -150,7 +149,7 @@ impl Writer {
     }
 
     /// Writes an empty batch after the newest one, if that one has data. The empty batch proves that its predecessor was durable,
-    /// so recovery reports corruption there instead of discarding it as a torn write. Without this proof, an idle node could silently
+    /// so recovery reports corruption there instead of discarding it as a torn write. Without this proof, an idle node could
     /// lose its last vote.
     ///
     /// The log's own thread does this at a clean shutdown and after one idle second, so only a caller that drives the
@@ -176,10 +175,7 @@ impl Writer {
             let oldest = state.table.oldest_needed(state.durable);
             let active = state.table.active();
             let header = batch.header(state.durable, oldest, active.file_bytes);
-            let generation = Generation {
-                incarnation: self.shared.incarnation,
-                segment: active.id,
-            };
+            let generation = self.shared.seeds.generation(active.id);
             let (file, offset) = (state.table.active_file(), active.end);
             // `seal` completes the batch with its header and padding.
             let bytes = batch.seal(&header, generation);

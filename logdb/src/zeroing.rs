@@ -1,4 +1,4 @@
-//! Writes zeroes ahead of the log's end, which makes small appends faster in a newly allocated file.
+//! Writes zeroes ahead of the log's end, which makes small appends faster in a newly allocated or erased file.
 //!
 //! The log consists of preallocated files (*segments*). Each durable write appends one *batch* of records to the last segment.
 //!
@@ -26,7 +26,7 @@ const MEAN_BATCHES: u64 = 16;
 /// Tracks how much of the active segment's file has been written, and the mean size of recent batches.
 #[derive(Debug, Default)]
 pub(crate) struct Zeroing {
-    /// The offset up to which the file has been written, with batches or zeroes. For a reused file, that includes its earlier contents.
+    /// The offset up to which the file has been written, with batches or zeroes.
     written: u64,
     /// The moving average of the batch sizes.
     mean_bytes: u64,

@@ -6,6 +6,9 @@
 //! - A *block* is a run of entries that were stored together. It is moved as a `Moved` record, which truncates no later entries.
 //! - The *small state* is the hard state, the metadata and the last compacted entry. It is moved as one *checkpoint* record.
 //!
+//! The *node record* belongs to no group, and is moved whole. A flag that says that a group or the node may have forgotten writes is
+//! repeated behind the moved record, in the same batch.
+//!
 //! The compactor works in bounded steps, called *turns*. Each turn calls two functions:
 //!
 //! 1. `plan` selects the records to move, under the lock that orders all writes.
@@ -23,7 +26,7 @@ use multiraft_engine::types::{GroupId, Index};
 
 use super::victim::{UnreadableVictim, find_victim};
 use super::{Compactor, PAUSE};
-use crate::format::Item;
+use crate::format::{Item, NO_GROUP, NodeItem};
 use crate::pack::Packed;
 use crate::state::{BlockRead, State};
 
@@ -67,6 +70,8 @@ pub(super) struct Plan {
     moves: Vec<Move>,
     /// The groups whose small state is at least partly in the victim.
     checkpoints: Vec<GroupId>,
+    /// Whether the node record is in the victim.
+    has_node_record: bool,
     /// The sequence number of the victim's last batch.
     victim_last_batch: u64,
 }
@@ -74,7 +79,7 @@ pub(super) struct Plan {
 impl Plan {
     /// Returns whether the plan moves any record. If so, another turn must check whether the victim holds further live records.
     fn has_records(&self) -> bool {
-        !self.moves.is_empty() || !self.checkpoints.is_empty()
+        !self.moves.is_empty() || !self.checkpoints.is_empty() || self.has_node_record
     }
 }
 
@@ -85,6 +90,7 @@ impl Compactor {
     /// victim if its batch's number is at most `victim_last_batch`.
     pub(super) fn plan(&mut self, state: &State, victim_last_batch: u64) -> Plan {
         let mut plan = Plan {
+            has_node_record: state.index.node.has_record_through(victim_last_batch),
             victim_last_batch,
             ..Plan::default()
         };
@@ -169,6 +175,7 @@ impl Compactor {
         for id in &plan.checkpoints {
             self.move_small_state(&mut state, *id, plan.victim_last_batch);
         }
+        self.move_node_record(&mut state, plan.victim_last_batch);
         self.last_move_sequence = state
             .pending
             .back()
@@ -216,8 +223,23 @@ impl Compactor {
             && group.has_small_state_through(victim_last_batch)
         {
             let item = Item::Checkpoint(group.state.clone());
+            let may_have_forgotten = group.may_have_forgotten;
             state.make_pending(/* added_bytes */ 0, self.shared.options.batch_bytes);
             state.push(id, &item, None);
+            if may_have_forgotten {
+                state.push(id, &Item::Forgotten, None);
+            }
+        }
+    }
+
+    /// Appends a copy of the node record to the pending batch, if the record is still in the victim.
+    fn move_node_record(&self, state: &mut State, victim_last_batch: u64) {
+        if state.index.node.has_record_through(victim_last_batch) {
+            let node = state.index.node.state.clone();
+            state.push_node_record(node.record, self.shared.options.batch_bytes);
+            if node.may_have_forgotten {
+                state.push(NO_GROUP, &Item::Node(NodeItem::Forgotten), None);
+            }
         }
     }
 }

@@ -5,8 +5,7 @@
 //!
 //! The header is verified first, then the items, and then the bodies. The first of these steps that fails yields a [`Damage`].
 //!
-//! A `Generation` (the log's random id and the segment's id) seeds the checksums of the header and the items. A batch that is left over
-//! from an earlier use of the same file therefore never verifies.
+//! A `Generation` (the log's secret and the segment's id) seeds the checksums of the header and the items.
 
 use bytes::Bytes;
 use multiraft_engine::types::GroupId;
@@ -69,6 +68,23 @@ impl Batch {
         generation: Generation,
         skipped_offsets: &[u32],
     ) -> Result<Self, Damage> {
+        let batch = Self::decode_items(bytes, generation)?;
+        let records = &batch.records;
+        let is_damaged =
+            |r: &&Record| !skipped_offsets.contains(&r.offset) && !is_body_intact(r, bytes);
+        let damaged: Vec<&Record> = records.iter().filter(is_damaged).collect();
+        if !damaged.is_empty() {
+            return Err(Damage {
+                what: "block checksum mismatch",
+                groups: groups_of(damaged.iter().copied()),
+                blocks: damaged.iter().map(|r| r.offset).collect(),
+            });
+        }
+        Ok(batch)
+    }
+
+    /// Decodes a batch, and verifies only its header and its items.
+    pub(crate) fn decode_items(bytes: &Bytes, generation: Generation) -> Result<Self, Damage> {
         let header = Header::decode(bytes, generation).ok_or(Damage::new("no batch header"))?;
         let length = usize::try_from(header.unpadded_bytes()).ok();
         let Some(content) = length.and_then(|n| bytes.get(..n)) else {
@@ -86,16 +102,6 @@ impl Batch {
             });
         }
         let records = records.ok_or(Damage::new("items malformed"))?;
-        let is_damaged =
-            |r: &&Record| !skipped_offsets.contains(&r.offset) && !is_body_intact(r, bytes);
-        let damaged: Vec<&Record> = records.iter().filter(is_damaged).collect();
-        if !damaged.is_empty() {
-            return Err(Damage {
-                what: "block checksum mismatch",
-                groups: groups_of(damaged.iter().copied()),
-                blocks: damaged.iter().map(|r| r.offset).collect(),
-            });
-        }
         let items = bytes.slice_ref(items);
         Ok(Self {
             header,
@@ -106,6 +112,7 @@ impl Batch {
 }
 
 fn groups_of<'a>(records: impl Iterator<Item = &'a Record>) -> Vec<GroupId> {
+    let records = records.filter(|r| !matches!(r.item, Item::Node(_)));
     let mut groups: Vec<_> = records.map(|r| r.group).collect();
     groups.sort_unstable();
     groups.dedup();

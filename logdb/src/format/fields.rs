@@ -14,7 +14,7 @@ pub(super) fn put_u64(out: &mut Vec<u8>, value: u64) {
 pub(super) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_u32(
         out,
-        u32::try_from(bytes.len()).expect("a group's description is small"),
+        u32::try_from(bytes.len()).expect("a description or a node record is small"),
     );
     out.extend_from_slice(bytes);
 }

@@ -17,12 +17,8 @@
 //!              52  u32 items_bytes
 //!              56  u64 file_bytes       the length of the segment's file
 //! ```
-//! - Both checksums are seeded with a `Generation`: the log's random id (its *incarnation*) and the segment's id. Each reuse of a
-//!   file gets a higher id, so batches from an earlier use do not verify. A batch of another log does not verify either, even
-//!   if a client has stored it as a value in this log.
-//! - The seed protects against accidents, not against forgery: CRC-32 is not cryptographic, and the admin API reports the incarnation.
-//!   A client that knows the incarnation can build a value that verifies as a header. Such a value matters only if it starts on a page
-//!   boundary, and is read as a header. Recovery tries each page after the last valid batch, and a repair tries all pages.
+//! - Both checksums are seeded with a `Generation`: the log's [secret](crate::seeds) and the segment's id. A batch of another segment or
+//!   another log therefore does not verify, and a client cannot build a value that does.
 //! - The header has a checksum of its own. Its lengths are therefore verified before use, and `synced_through` is reliable even if
 //!   the rest of its batch is corrupt.
 //! - Each header records the length of its segment file. The first header thus reveals a truncated file, even if the truncation
@@ -37,14 +33,14 @@ use crate::segment::SegmentId;
 
 /// The length of a batch header.
 pub(crate) const HEADER_BYTES: usize = 64;
-/// The offset of the segment id in a header.
-const SEGMENT_AT: usize = 24;
+/// No log reaches this sequence number, so arithmetic on the numbers of valid headers cannot overflow.
+const MAX_SEQUENCE: u64 = 1 << 62;
 const MAGIC: u32 = 0x4c52_4d31;
 
 /// Identifies one use of one segment file, and seeds the checksums of that use.
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone, Copy)]
 pub(crate) struct Generation {
-    pub(crate) incarnation: u64,
+    pub(crate) seed: u64,
     pub(crate) segment: SegmentId,
 }
 
@@ -52,7 +48,7 @@ impl Generation {
     /// Returns a checksum that is seeded with this generation.
     pub(crate) fn hasher(self) -> Hasher {
         let mut hasher = Hasher::new();
-        hasher.update(&self.incarnation.to_le_bytes());
+        hasher.update(&self.seed.to_le_bytes());
         hasher.update(&self.segment.0.to_le_bytes());
         hasher
     }
@@ -93,9 +89,9 @@ impl Header {
     }
 
     /// Decodes a *misplaced* header at the start of `bytes`: one that is valid for this log, but names a segment other than
-    /// `generation.segment`. Such a header is left from an earlier use of the file, or the disk has written it to the wrong place.
+    /// `generation.segment`. The disk has written such a header to the wrong place, or it is left from an earlier use of the file.
     pub(crate) fn decode_misplaced(bytes: &[u8], generation: Generation) -> Option<Self> {
-        let segment = SegmentId(Fields(bytes.get(SEGMENT_AT..HEADER_BYTES)?).u64()?);
+        let (segment, _) = Self::decode_unverified(bytes)?;
         let claimed = Generation {
             segment,
             ..generation
@@ -106,18 +102,24 @@ impl Header {
 
     /// Decodes and verifies the header at the start of `bytes`. Returns `None` unless it is a valid header of this generation.
     pub(crate) fn decode(bytes: &[u8], generation: Generation) -> Option<Self> {
-        let bytes = bytes.get(..HEADER_BYTES)?;
-        let mut fields = Fields(bytes);
-        if fields.u32()? != MAGIC || fields.u32()? != header_crc(bytes, generation) {
+        let (segment, header) = Self::decode_unverified(bytes)?;
+        let is_intact = Fields(bytes.get(4..)?).u32()? == header_crc(bytes, generation);
+        let is_possible = header.synced_through < header.sequence && header.sequence < MAX_SEQUENCE;
+        let is_in_place = segment == generation.segment;
+        (is_intact && is_possible && is_in_place).then_some(header)
+    }
+
+    /// Decodes the header at the start of `bytes` and the segment that it names, and checks only the magic number.
+    pub(crate) fn decode_unverified(bytes: &[u8]) -> Option<(SegmentId, Self)> {
+        let mut fields = Fields(bytes.get(..HEADER_BYTES)?);
+        if fields.u32()? != MAGIC {
             return None;
         }
-        fields.u32()?; // the batch's checksum
+        fields.u64()?; // the two checksums
         let item_count = fields.u32()?;
         let sequence = fields.u64()?;
-        if fields.u64()? != generation.segment.0 {
-            return None;
-        }
-        Some(Self {
+        let segment = SegmentId(fields.u64()?);
+        let header = Self {
             sequence,
             synced_through: fields.u64()?,
             oldest: SegmentId(fields.u64()?),
@@ -125,7 +127,8 @@ impl Header {
             bodies_bytes: fields.u32()?,
             items_bytes: fields.u32()?,
             file_bytes: fields.u64()?,
-        })
+        };
+        Some((segment, header))
     }
 }
 

@@ -1,6 +1,6 @@
 //! The items of a batch, and their encoding.
 //!
-//! An *item* is one change of one group. It is stored as a `u8` kind, a `u32` group id, and the fields of that kind. An item that stores a
+//! An *item* is one change of one group, or of the node. It is stored as a `u8` kind, a `u32` group id, and the fields of that kind. An item that stores a
 //! block of entries only describes that block. The block's bytes are elsewhere in the batch, and are called its *body*.
 
 use bytes::Bytes;
@@ -43,7 +43,10 @@ impl BlockItem {
     }
 }
 
-/// One change of one group.
+/// The value of the group field in an item of the node. It is ignored, and the kind alone tells such an item from those of group 0.
+pub(crate) const NO_GROUP: GroupId = GroupId(0);
+
+/// One change of one group, or of the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Item {
     /// Removes the group and all its data.
@@ -62,6 +65,21 @@ pub(crate) enum Item {
     Checkpoint(Checkpoint),
     /// Stores a block again, so that the old segment that held it can be reused. Unlike `Append`, it keeps the later entries.
     Moved(BlockItem),
+    /// Flags the group, if it exists: the log may have lost durable writes of it. `Meta` clears the flag, and `Checkpoint` leaves it.
+    Forgotten,
+    /// A change that belongs to no group.
+    Node(NodeItem),
+}
+
+/// A change of the node as a whole.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum NodeItem {
+    /// Sets the node record, and clears the node's flag. The Raft engine supplies these bytes, and the log does not interpret them.
+    Record(Bytes),
+    /// Flags the node: the log may have lost a later record, or all writes of a group.
+    Forgotten,
+    /// Flags the node and each existing group.
+    AllForgotten,
 }
 
 /// All of a group's state except its entries.
@@ -87,6 +105,10 @@ impl Item {
             Self::Checkpoint(_) => 7,
             Self::Moved(block) if block.is_compressed() => 10,
             Self::Moved(_) => 8,
+            Self::Forgotten => 11,
+            Self::Node(NodeItem::Record(_)) => 12,
+            Self::Node(NodeItem::Forgotten) => 13,
+            Self::Node(NodeItem::AllForgotten) => 14,
         }
     }
 
@@ -99,7 +121,9 @@ impl Item {
             | Self::CompactTo { .. }
             | Self::TruncateFrom(_)
             | Self::HardState(_)
-            | Self::Checkpoint(_) => None,
+            | Self::Checkpoint(_)
+            | Self::Forgotten
+            | Self::Node(_) => None,
         }
     }
 
@@ -108,8 +132,10 @@ impl Item {
         out.push(self.kind());
         put_u32(out, group.0);
         match self {
-            Self::Remove => {}
-            Self::Meta(meta) => put_bytes(out, meta),
+            Self::Remove
+            | Self::Forgotten
+            | Self::Node(NodeItem::Forgotten | NodeItem::AllForgotten) => {}
+            Self::Meta(bytes) | Self::Node(NodeItem::Record(bytes)) => put_bytes(out, bytes),
             Self::CompactTo { index, term } => {
                 put_u64(out, index.0);
                 put_u64(out, term.0);
@@ -157,6 +183,10 @@ impl Item {
             8 => Self::Moved(fields.block()?),
             9 => Self::Append(fields.compressed_block()?),
             10 => Self::Moved(fields.compressed_block()?),
+            11 => Self::Forgotten,
+            12 => Self::Node(NodeItem::Record(fields.bytes()?)),
+            13 => Self::Node(NodeItem::Forgotten),
+            14 => Self::Node(NodeItem::AllForgotten),
             _ => return None,
         };
         Some((group, item))

@@ -25,7 +25,7 @@ use crate::format::{BlockItem, Checkpoint, Item};
 use crate::segment::SegmentTable;
 
 /// The bytes that each item adds to the live bytes, in addition to its payload.
-const ITEM_BYTES: u64 = 32;
+pub(super) const ITEM_BYTES: u64 = 32;
 /// Up to this length, the capacity of a span list grows by one instead of doubling. That saves memory, because most groups are idle
 /// and have few spans.
 const FEW_SPANS: usize = 4;
@@ -54,27 +54,27 @@ pub(crate) struct Span {
     pub(crate) at: Position,
 }
 
-/// The batch that holds the live item for one part of a group's small state.
+/// The batch that holds the live item for one part of a group's small state, or for the node record.
 #[derive(Debug, Clone, Copy, Default)]
-struct LiveItem {
+pub(super) struct LiveItem {
     /// The batch's sequence number plus one, so that the option fits into a word. `None` if that part was never set.
     sequence_plus_one: Option<NonZeroU64>,
 }
 
 impl LiveItem {
-    fn sequence(self) -> Option<u64> {
+    pub(super) fn sequence(self) -> Option<u64> {
         self.sequence_plus_one.map(|value| value.get() - 1)
     }
 
     /// Marks the item as dead, and subtracts its `bytes` from its segment's live bytes.
-    fn release(&mut self, bytes: u64, superseded_by: u64, table: &mut SegmentTable) {
+    pub(super) fn release(&mut self, bytes: u64, superseded_by: u64, table: &mut SegmentTable) {
         if let Some(sequence) = std::mem::take(self).sequence() {
             table.remove_live(sequence, bytes, superseded_by);
         }
     }
 
     /// Releases the current item, if any, and counts a new one in batch `sequence`. Both must have the size `bytes`.
-    fn replace(&mut self, bytes: u64, sequence: u64, table: &mut SegmentTable) {
+    pub(super) fn replace(&mut self, bytes: u64, sequence: u64, table: &mut SegmentTable) {
         self.release(bytes, sequence, table);
         table.add_live(sequence, bytes);
         self.sequence_plus_one = NonZeroU64::new(sequence + 1);
@@ -86,6 +86,9 @@ impl LiveItem {
 pub(crate) struct Group {
     /// The current small state.
     pub(crate) state: Checkpoint,
+    /// Whether the log may have lost durable writes of the group. The item that sets this flag is not counted as live. The group's
+    /// metadata is older, so it is copied with the flag before that item's segment can be freed.
+    pub(crate) may_have_forgotten: bool,
     // The locations of the three parts of the small state.
     meta_at: LiveItem,
     hard_state_at: LiveItem,
@@ -214,8 +217,12 @@ impl Group {
         table: &mut SegmentTable,
     ) {
         match item {
-            Item::Remove => unreachable!("handled above"), // by `Index::apply`
-            Item::Meta(meta) => self.set_meta(meta, sequence, table),
+            Item::Remove | Item::Node(_) => unreachable!("handled by `Index::apply`"),
+            Item::Forgotten => self.may_have_forgotten = true,
+            Item::Meta(meta) => {
+                self.set_meta(meta, sequence, table);
+                self.may_have_forgotten = false;
+            }
             Item::CompactTo { index, term } => {
                 self.compact_to(*index, *term, sequence, table);
                 self.compacted_at.replace(ITEM_BYTES, sequence, table);

@@ -13,7 +13,7 @@
 //! - Each header records the newest batch that was synced before it. An invalid batch is **corruption** if a later header shows that
 //!   it was synced. Recovery then reports its location, fails, and changes nothing in the directory. A flipped bit therefore never
 //!   silently shortens the log (FAST'18, "Protocol-Aware Recovery").
-//! - An invalid batch without such a later header is a **torn tail**.
+//! - An invalid batch without such a later header is a **torn tail**. It may also be damage, so [`cut`](super::cut) reports it.
 //! - The last batch has no later header, so its corruption would look like a torn tail. The log therefore appends an empty batch
 //!   after one idle second, and at a clean shutdown. That batch's header proves that the previous batch was synced.
 //! - A clean shutdown is recorded in the index file of the last used segment. The log then ends with the last batch that this file
@@ -85,12 +85,10 @@ impl Scanner<'_> {
     ///
     /// The scan stops where the next batch is missing or invalid. That is corruption if a later header shows that it was synced.
     pub(super) fn scan_segment(
-        &self,
         scan: &mut Scan,
         reader: &SegmentReader,
         before: Option<End>,
     ) -> Result<End, Error> {
-        assert_eq!(reader.generation.incarnation, self.incarnation);
         let id = reader.generation.segment;
         let mut offset = 0;
         let damage = loop {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use multiraft_engine::types::GroupId;
 
-use crate::format::Batch;
+use crate::format::{Batch, Item, NO_GROUP, NodeItem};
 use crate::index::Index;
 use crate::index_file::IndexFile;
 use crate::repair_file::Repairs;
@@ -160,10 +160,14 @@ pub(super) fn apply_quarantines(scan: &mut Scan) {
         && repair.through <= scan.last_sequence
     {
         scan.repairs_applied += 1;
+        let position = (repair.through, 0);
+        if repair.flags_node {
+            let flag = Item::Node(NodeItem::Forgotten);
+            scan.index.apply(NO_GROUP, &flag, position, &mut scan.table);
+        }
         for quarantined in &repair.groups {
             let group = GroupId(quarantined.group);
             for item in quarantined.items() {
-                let position = (repair.through, 0);
                 scan.index.apply(group, &item, position, &mut scan.table);
             }
         }

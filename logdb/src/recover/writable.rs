@@ -12,19 +12,22 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::cut::cut_tail;
 use super::scan::{IndexedSegment, Scan};
-use super::to_usize;
-use crate::disk::{Disk, DiskFile};
+use super::tail::{self, Part};
+use crate::disk::Disk;
 use crate::error::Error;
-use crate::format::PAGE_BYTES;
 use crate::index_file::{self, Ending, IndexFile};
+use crate::migrate;
 use crate::options::Options;
 use crate::reserve::{self, ExistingFiles, Prepared, Reserve, Reuse};
+use crate::seeds::Seeds;
 use crate::segment::{Segment, SegmentId};
 use crate::state::State;
 
 /// The parts of a recovered log that is ready for writes.
 pub(crate) struct Recovered {
+    /// If a tail was cut, the state has a pending batch with the flags. It must be durable before the log is used.
     pub(crate) state: State,
     /// The pool of files for future segments.
     pub(crate) reserve: Reserve,
@@ -35,7 +38,7 @@ pub(crate) struct Recovered {
     pub(crate) unverified: Vec<SegmentId>,
 }
 
-/// Prepares a scanned directory for writes. `incarnation` is the directory's random id. The scan has sorted the segments into three lists:
+/// Prepares a scanned directory for writes. The scan has sorted the segments into three lists:
 ///
 /// - `scan.dead` has the oldest segments, which the log no longer needs.
 /// - `scan.table` has the segments in use. The last one is the active segment.
@@ -44,13 +47,13 @@ pub(crate) struct Recovered {
 /// The steps are:
 ///
 /// 1. Deletes leftover files, and finds the spares.
-/// 2. Zeroes the torn tail of the active segment, and reopens that segment for writes. A new log gets its first segment instead.
+/// 2. Cuts a torn tail, and reopens the active segment for writes. A new log gets its first segment instead.
 /// 3. Queues the missing index files for writing, and lists the segments that still need verification.
 /// 4. Passes the segments that the log no longer needs to the pool of files.
 pub(crate) fn make_writable(
     mut scan: Scan,
     disk: Arc<dyn Disk>,
-    incarnation: u64,
+    seeds: Seeds,
     options: &Options,
 ) -> Result<Recovered, Error> {
     let spares = clean_up_and_find_spares(&disk, options)?;
@@ -58,8 +61,17 @@ pub(crate) fn make_writable(
     scan.table.set_disk(Arc::clone(&disk));
     let active = scan.table.iter().last();
     let is_new_log = active.is_none();
-    let is_active_empty = active.is_none_or(|active| active.batches() == 0);
+    let is_active_empty = active.is_none_or(|active| active.end == 0);
     let next_id = active.map_or(scan.oldest, |active| active.id.next());
+    // The index file of the active segment proves a clean shutdown, and is deleted below. Old contents must be gone by then, or the
+    // recovery after the next crash would take them for lost writes.
+    if scan.is_clean_shutdown
+        && active.is_some_and(|active| migrate::may_have_old_contents(seeds, active.id))
+    {
+        tail::read(&scan, &*disk)?
+            .iter()
+            .try_for_each(Part::erase)?;
+    }
     let mut existing = ExistingFiles {
         spares,
         prepared: None,
@@ -67,22 +79,22 @@ pub(crate) fn make_writable(
     };
     // The repair file records the corrupt regions that an operator has repaired. It is deleted once all those repairs are obsolete.
     scan.repairs.delete_if_obsolete(&*disk, scan.oldest)?;
+    let mut concerned = None;
     if let Some(active) = active {
+        // The sync makes the file names of an earlier process durable before this one relies on them. It also makes the deletion
+        // of the active segment's index file durable before that segment is written.
+        disk.sync_dir()
+            .map_err(Error::io("syncing the log directory"))?;
         // Only a crash can leave a torn tail.
         if !scan.is_clean_shutdown {
-            let file = scan.table.active_file();
-            zero_range(file.as_ref(), active.end, active.file_bytes)?;
+            concerned = cut_tail(&scan, &*disk, seeds, options)?;
         }
         let file = disk.open_durable(&active.id.file_name());
         let file = file.map_err(Error::io("opening a segment"))?;
         scan.table.reopen_active(file);
         existing.prepared = reopen_prepared(&scan.empty, &disk)?;
-        // The sync makes the file names of an earlier process durable before this one relies on them. It also makes the deletion
-        // of the active segment's index file durable before that segment is written.
-        disk.sync_dir()
-            .map_err(Error::io("syncing the log directory"))?;
     }
-    let reserve = Reserve::new(disk, incarnation, options, existing, next_id);
+    let reserve = Reserve::new(disk, seeds, options, existing, next_id);
     // `indexed_segments` pairs each segment in use with its index file, and the active segment comes last. If `is_on_disk` is true,
     // recovery has read that file instead of the segment. Otherwise, recovery has read the segment and built the file in memory.
     //
@@ -125,6 +137,9 @@ pub(crate) fn make_writable(
     // Each batch's header records which earlier batches were durable. If the last batch still needs that proof, the flag makes the log
     // write an empty batch after it.
     state.is_tail_unproven = scan.is_tail_unproven;
+    if let Some(concerned) = concerned {
+        state.append_flags(&concerned.items());
+    }
     Ok(Recovered {
         state,
         reserve,
@@ -175,8 +190,7 @@ fn clean_up_and_find_spares(disk: &Arc<dyn Disk>, options: &Options) -> Result<V
     usable_spares(spares.collect(), disk, options)
 }
 
-/// Reopens the next segment, if an earlier process has prepared one. Zeroes its first page, the only one that can hold the header
-/// of a torn batch.
+/// Reopens the next segment, if an earlier process has prepared one.
 fn reopen_prepared(empty: &[SegmentId], disk: &Arc<dyn Disk>) -> Result<Option<Prepared>, Error> {
     let Some(id) = empty.first().copied() else {
         return Ok(None);
@@ -185,7 +199,6 @@ fn reopen_prepared(empty: &[SegmentId], disk: &Arc<dyn Disk>) -> Result<Option<P
         .open_durable(&id.file_name())
         .map_err(Error::io("opening a segment"))?;
     let bytes = file.len().map_err(Error::io("opening a segment"))?;
-    zero_range(file.as_ref(), 0, PAGE_BYTES.min(bytes))?;
     Ok(Some(Prepared::new(id, file, bytes)))
 }
 
@@ -206,29 +219,4 @@ fn usable_spares(
         }
     }
     Ok(usable)
-}
-
-/// Zeroes the bytes `from..to` and syncs the file. This erases a torn tail, and any batches from an earlier use of the file.
-///
-/// A discarded tail must be zeroed before the log is used, so that a second recovery has the same result. Otherwise:
-///
-/// 1. A torn batch is discarded.
-/// 2. A shorter batch with the same sequence number replaces it.
-/// 3. A later recovery finds the remainder of the old batch.
-fn zero_range(file: &dyn DiskFile, from: u64, to: u64) -> Result<(), Error> {
-    const CHUNK_BYTES: u64 = 256 << 10;
-    let failed = "clearing the end of the log";
-    let mut at = from;
-    let mut chunk = vec![0; to_usize(CHUNK_BYTES)];
-    while at < to {
-        let count = CHUNK_BYTES.min(to - at);
-        let part = &mut chunk[..to_usize(count)];
-        file.read_exact_at(part, at).map_err(Error::io(failed))?;
-        if part.iter().any(|byte| *byte != 0) {
-            part.fill(0);
-            file.write_all_at(part, at).map_err(Error::io(failed))?;
-        }
-        at += count;
-    }
-    file.sync_data().map_err(Error::io(failed))
 }

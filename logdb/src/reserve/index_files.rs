@@ -6,7 +6,6 @@
 use parking_lot::MutexGuard;
 
 use super::Reserve;
-use crate::format::Generation;
 use crate::index_file::{Ending, IndexFile};
 use crate::segment::SegmentId;
 
@@ -56,11 +55,7 @@ impl Reserve {
                 index_file,
                 ending,
             } = queued;
-            // The log's random id (`incarnation`) and the segment's id seed the file's checksum.
-            let generation = Generation {
-                incarnation: self.incarnation,
-                segment,
-            };
+            let generation = self.seeds.generation(segment);
             match index_file.store(&*self.disk, generation, file_bytes, ending) {
                 Ok(()) => {
                     pool.indexed.insert(segment);

@@ -2,7 +2,7 @@
 //!
 //! Two kinds of unused files are kept ready:
 //!
-//! - The *prepared segment* follows the active one, and already has its final name. It is made by renaming a spare, if one exists.
+//! - The *prepared segment* follows the active one, and already has its final name. It is made by erasing and renaming a spare, if one exists.
 //! - A *spare* is a file of a segment's size. It is either new, or *recycled* from a *retired* segment, which the log no longer needs.
 //!   Spares beyond the first are optional, and are deleted as soon as other work needs their space.
 //!
@@ -84,7 +84,7 @@ impl Reserve {
     /// Prepares the file of segment `id`, from a spare if possible.
     fn prepare(&self, pool: &mut FilePool, id: SegmentId, bytes: u64) -> io::Result<Prepared> {
         let old_name = match pool.spares.pop() {
-            Some(spare) if bytes == self.segment_bytes => spare,
+            Some(spare) if bytes == self.segment_bytes => self.erase_spare(pool, spare)?,
             unsuitable => {
                 pool.spares.extend(unsuitable); // a spare, if any, is too small for `bytes`, and goes back into the pool
                 self.create_tmp(bytes)?;
@@ -103,6 +103,26 @@ impl Reserve {
         };
         self.disk.sync_dir()?;
         Ok(Prepared::new(id, file, bytes))
+    }
+
+    /// Durably replaces the contents of a spare by zeroes, and returns its name. After an error, the spare is back in the pool, unless
+    /// its file is gone.
+    ///
+    /// Recovery takes any other byte behind the last batch for a lost write. Without the zeroes:
+    ///
+    /// 1. The log continues in a reused file, and the process is killed.
+    /// 2. Recovery finds the file's earlier contents, and reports that all groups may have forgotten writes.
+    /// 3. The groups wait for all their voters, although nothing is lost.
+    fn erase_spare(&self, pool: &mut FilePool, spare: String) -> io::Result<String> {
+        // The sync keeps a crash from giving a half-erased file the name of its former segment again.
+        let erased = self.disk.sync_dir().and_then(|()| self.disk.erase(&spare));
+        if let Err(error) = erased {
+            if error.kind() != io::ErrorKind::NotFound {
+                pool.spares.push(spare);
+            }
+            return Err(error);
+        }
+        Ok(spare)
     }
 
     /// Allocates a file of `bytes` under the name [`TMP`]. That space is claimed in the account during the allocation.

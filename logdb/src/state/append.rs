@@ -10,7 +10,7 @@ use multiraft_engine::types::{GroupId, Index as LogIndex};
 
 use super::State;
 use crate::batch::PendingBatch;
-use crate::format::{BlockItem, Item};
+use crate::format::{BlockItem, Item, NO_GROUP, NodeItem};
 use crate::index::Group;
 use crate::pack::Packed;
 
@@ -22,7 +22,26 @@ impl State {
     /// size limit of a batch.
     pub(crate) fn append(&mut self, request: &WriteBatch, packed: Vec<Packed>, batch_bytes: u64) {
         self.append_writes(&request.writes, packed, batch_bytes);
+        if let Some(record) = &request.node_record {
+            self.push_node_record(record.clone(), batch_bytes);
+        }
         self.open_batch().queue_ack(request.shard, request.ticket);
+    }
+
+    /// Adds the item that replaces the node record.
+    pub(crate) fn push_node_record(&mut self, record: Bytes, batch_bytes: u64) {
+        self.make_pending(record.len() as u64, batch_bytes);
+        self.push(NO_GROUP, &Item::Node(NodeItem::Record(record)), None);
+    }
+
+    /// Starts a batch with the flags of a cut tail, and makes them a part of what recovery has found.
+    pub(crate) fn append_flags(&mut self, flags: &[(GroupId, Item)]) {
+        self.open_batch();
+        for (group, item) in flags {
+            self.push(*group, item, None);
+        }
+        self.stored = self.index.stored_groups();
+        self.stored_node = self.index.node.state.clone();
     }
 
     /// Adds the writes of a caller that waits for them. Returns the sequence number of the batch that makes all of them durable.

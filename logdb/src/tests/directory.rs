@@ -30,7 +30,7 @@ impl LogObserver for Durable {
     }
 }
 
-fn at(dir: &tempfile::TempDir) -> Options {
+pub(super) fn at(dir: &tempfile::TempDir) -> Options {
     Options {
         dir: dir.path().join("log"),
         ..options()
@@ -148,9 +148,9 @@ fn foreign_and_newer_directories_are_refused() {
     ));
 }
 
-/// The incarnation seeds all checksums: with another one the log looks empty.
+/// The secret seeds all checksums: with another one the log looks empty.
 #[test]
-fn a_rotten_identity_is_refused_and_one_without_a_checksum_is_taken() {
+fn a_rotten_identity_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let log = LogDb::open(at(&dir)).unwrap();
     let incarnation = log.incarnation();
@@ -165,14 +165,9 @@ fn a_rotten_identity_is_refused_and_one_without_a_checksum_is_taken() {
         std::fs::write(&path, &rotten).unwrap();
         if let Ok(log) = LogDb::open(at(&dir)) {
             assert_eq!(log.incarnation(), incarnation, "byte {byte}");
+            assert_eq!(log.groups(), [GroupId(1)], "byte {byte}");
         }
     }
-    let old =
-        format!(r#"{{"format": 1, "cluster_id": 7, "node": 1, "incarnation": {incarnation}}}"#);
-    std::fs::write(&path, old).unwrap();
-    assert_eq!(LogDb::open(at(&dir)).unwrap().incarnation(), incarnation);
-    let raised = std::fs::read(&path).unwrap();
-    assert_eq!(raised, whole, "a log of format 1 gets the present format");
 }
 
 /// Peers tell by the incarnation that a node has forgotten its votes.

@@ -7,12 +7,12 @@ use proptest::prelude::*;
 use super::block;
 use crate::batch::{PendingBatch, SpareVectors};
 use crate::buffer::PageBuffer;
-use crate::format::{Batch, BlockItem, Checkpoint, Generation, Header, Item, PAGE_BYTES};
+use crate::format::{Batch, BlockItem, Checkpoint, Generation, Header, Item, NodeItem, PAGE_BYTES};
 use crate::pack::{Compression, Packed, unpack};
 use crate::segment::SegmentId;
 
 const GENERATION: Generation = Generation {
-    incarnation: 5,
+    seed: 5,
     segment: SegmentId(3),
 };
 
@@ -34,7 +34,13 @@ fn sealed(items: &[(u32, Item, Option<multiraft_engine::block::Block>)]) -> (Byt
 
 fn any_item() -> impl Strategy<Value = (Item, Option<multiraft_engine::block::Block>)> {
     let small = prop_oneof![
-        Just(Item::Remove),
+        prop::sample::select(vec![
+            Item::Remove,
+            Item::Forgotten,
+            Item::Node(NodeItem::Forgotten),
+            Item::Node(NodeItem::AllForgotten),
+            Item::Node(NodeItem::Record(Bytes::from_static(b"record"))),
+        ]),
         prop::collection::vec(any::<u8>(), 0..40).prop_map(|m| Item::Meta(m.into())),
         any::<(u64, u64)>().prop_map(|(i, t)| Item::CompactTo {
             index: Index(i),
@@ -117,12 +123,9 @@ fn every_changed_byte_and_every_other_generation_is_refused() {
             "byte {at}"
         );
     }
-    for (incarnation, segment) in [(5, 4), (6, 3)] {
+    for (seed, segment) in [(5, 4), (6, 3)] {
         let segment = SegmentId(segment);
-        let other = Generation {
-            incarnation,
-            segment,
-        };
+        let other = Generation { seed, segment };
         assert!(Batch::decode(&bytes, other).is_err());
     }
 }

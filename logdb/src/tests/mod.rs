@@ -4,14 +4,18 @@
 mod compaction;
 mod compression;
 mod crash;
+mod cut;
 mod directory;
 mod durable;
 mod format;
 mod full_disk;
 mod handoff;
 mod maps;
+mod migrate;
+mod node_record;
 mod outlines;
 mod repair;
+mod secret;
 mod waiting;
 mod zeroing;
 
@@ -24,10 +28,12 @@ use multiraft_engine::traits::{GroupWrite, Log, LogError, LogObserver, WriteBatc
 use multiraft_engine::types::{GroupId, HardState, Index, NodeId, Term};
 use parking_lot::Mutex;
 
+use crate::seeds::Seeds;
 use crate::sim::SimDisk;
 use crate::{Error, Identity, LogDb, Options, Turn, Writer};
 
 const INCARNATION: u64 = 0x1234_5678;
+const SEEDS: Seeds = Seeds::without_secret(INCARNATION);
 
 fn options() -> Options {
     let identity = Identity {
@@ -97,10 +103,11 @@ fn payloads(log: &LogDb, group: u32, first: u64, last: u64) -> Result<Vec<Bytes>
     Ok(entries.map(|e| e.payload).collect())
 }
 
-/// All that a log holds, to compare two.
+/// All that a log holds of its groups, to compare two. The flags of a cut are left out, because they depend on how a write was torn.
 fn contents(log: &LogDb) -> BTreeMap<u32, String> {
     let groups = log.take_stored_groups();
-    let content = groups.iter().map(|g| {
+    let content = groups.into_iter().map(|mut g| {
+        g.may_have_forgotten = false;
         let entries = g.terms.first().map(|first| {
             let last = g.terms.last().unwrap().1;
             payloads(log, g.group.0, first.0.0, last.0).unwrap()

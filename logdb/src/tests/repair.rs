@@ -10,7 +10,9 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use super::crash::writes;
-use super::{INCARNATION, batch, block, contents, drain, entries, hard_state, open, payloads};
+use super::{
+    INCARNATION, SEEDS, batch, block, contents, drain, entries, hard_state, open, payloads,
+};
 use crate::disk::{Access, Disk};
 use crate::recover::{IndexFileUse, Scanner};
 use crate::repair::Survey;
@@ -31,7 +33,7 @@ fn describe(group: GroupId, last: Option<&[u8]>) -> Bytes {
 }
 
 fn survey(disk: &SimDisk) -> Survey<'_> {
-    Survey::new(disk, INCARNATION, Access::ReadWrite).unwrap()
+    Survey::new(disk, SEEDS, Access::ReadWrite).unwrap()
 }
 
 fn plan(disk: &SimDisk) -> RepairPlan {
@@ -43,7 +45,7 @@ fn ids(groups: &[u32]) -> BTreeSet<GroupId> {
 }
 
 /// Gives up what has to be, and checks that it has not to be again.
-fn repair(disk: &SimDisk) -> RepairPlan {
+pub(super) fn repair(disk: &SimDisk) -> RepairPlan {
     let survey = survey(disk);
     let plan = survey.plan();
     let groups = ids(&plan.hurt);
@@ -249,7 +251,7 @@ fn script() -> Arc<SimDisk> {
 fn promised(disk: &SimDisk) -> Vec<(SegmentId, usize, usize)> {
     let scanner = Scanner {
         disk,
-        incarnation: INCARNATION,
+        seeds: SEEDS,
         access: Access::ReadWrite,
         index_files: IndexFileUse::Ignored,
     };
@@ -423,7 +425,7 @@ fn a_second_damage_is_repaired_beside_the_first() {
 fn promised_headers(disk: &SimDisk) -> Vec<(String, usize)> {
     let scanner = Scanner {
         disk,
-        incarnation: INCARNATION,
+        seeds: SEEDS,
         access: Access::ReadWrite,
         index_files: IndexFileUse::Ignored,
     };
@@ -508,7 +510,7 @@ fn a_damaged_repair_file_is_refused() {
             matches!(open(&disk), Err(Error::RepairFileDamaged)),
             "byte {at}"
         );
-        let survey = Survey::new(&*disk, INCARNATION, Access::ReadOnly);
+        let survey = Survey::new(&*disk, SEEDS, Access::ReadOnly);
         assert!(matches!(survey, Err(Error::RepairFileDamaged)), "byte {at}");
     }
     disk.set_bytes(REPAIR, &bytes[..bytes.len() - 1]);
@@ -547,7 +549,7 @@ fn a_log_without_damage_needs_nothing() {
 }
 
 /// The same files on another disk.
-fn copy_of(disk: &SimDisk) -> Arc<SimDisk> {
+pub(super) fn copy_of(disk: &SimDisk) -> Arc<SimDisk> {
     let copy = SimDisk::new();
     for name in disk.names() {
         let bytes = disk.bytes(&name);

@@ -170,7 +170,8 @@ struct ClosedLog {
     seed: u64,
     /// Lock and identity are here.
     dir: tempfile::TempDir,
-    incarnation: u64,
+    /// The secret of the identity. A log on a simulated disk takes it in place of its incarnation, and so has the same checksums.
+    secret: u64,
     files: Files,
     identity: Vec<u8>,
     model: Model,
@@ -179,12 +180,11 @@ struct ClosedLog {
 impl ClosedLog {
     fn new(seed: u64) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let log = LogDb::open(options(dir.path(), seed)).unwrap();
-        let incarnation = log.incarnation();
-        drop(log);
+        drop(LogDb::open(options(dir.path(), seed)).unwrap());
         let identity = std::fs::read(dir.path().join(IDENTITY)).unwrap();
+        let secret = secret_of(&identity);
         let disk = SimDisk::new();
-        let model = write_log(&disk, incarnation, seed);
+        let model = write_log(&disk, secret, seed);
         let names = disk.names();
         let files: Files = names
             .iter()
@@ -194,7 +194,7 @@ impl ClosedLog {
         Self {
             seed,
             dir,
-            incarnation,
+            secret,
             files,
             identity,
             model,
@@ -332,7 +332,7 @@ impl ClosedLog {
     fn open(&self, disk: &Arc<SimDisk>) -> Result<Result<Model, LogError>, Error> {
         let disk = Arc::<SimDisk>::clone(disk);
         let options = options(Path::new(""), 0);
-        let (log, _writer) = LogDb::open_on(disk, self.incarnation, options)?;
+        let (log, _writer) = LogDb::open_on(disk, self.secret, options)?;
         Ok(try_contents(&log))
     }
 
@@ -350,6 +350,12 @@ impl ClosedLog {
         }
         files
     }
+}
+
+fn secret_of(identity: &[u8]) -> u64 {
+    let text = str::from_utf8(identity).unwrap();
+    let (_, rest) = text.split_once("\"secret\": ").unwrap();
+    rest.split_once(',').unwrap().0.parse().unwrap()
 }
 
 /// Outlines are of any length, often less than a page.
@@ -372,12 +378,12 @@ fn write_files(dir: &Path, files: &Files) {
 
 /// Writes a drawn history. Every other log is shut down as a node does it, which leaves an outline of the active segment
 /// too; the others are those of nodes that were idle for a second when they were killed.
-fn write_log(disk: &Arc<SimDisk>, incarnation: u64, seed: u64) -> Model {
+fn write_log(disk: &Arc<SimDisk>, secret: u64, seed: u64) -> Model {
     let mut bytes = vec![0; HISTORY_BYTES];
     SmallRng::seed_from_u64(seed).fill_bytes(&mut bytes);
     let mut input = Unstructured::new(&bytes);
     let open_disk = Arc::<SimDisk>::clone(disk);
-    let opened = LogDb::open_on(open_disk, incarnation, options(Path::new(""), seed));
+    let opened = LogDb::open_on(open_disk, secret, options(Path::new(""), seed));
     let (log, mut writer) = opened.unwrap();
     let mut model = Model::new();
     for ticket in 1..=LAST_TICKET {
