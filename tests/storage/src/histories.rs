@@ -115,9 +115,13 @@ impl Bench {
         Ok(())
     }
 
-    /// No batch is in flight between turns, so a recovery finds exactly what was acknowledged.
+    /// No batch is in flight between turns, so a recovery finds exactly what was acknowledged, and cuts nothing.
     fn check_copy(&self) {
         let (log, _writer) = open(&durable_copy(&self.disk), 0).expect("a crash is no damage");
+        assert!(
+            !log.stored_node().may_have_forgotten,
+            "a flag without a torn write"
+        );
         let (found, acknowledged) = (contents(&log), &self.states[self.durable]);
         assert!(
             found == *acknowledged,
