@@ -3,7 +3,7 @@
 //! At startup, a node restores each replica from that replica's description.
 //!
 //! ```text
-//! u8 version | u8 standing | u8 is witness | u8 is exporting
+//! u8 version | u8 standing | u8 is witness | u8 is exporting | u8 certainty | u32 rollbacks
 //! barrier:  u8 flag | u64 term, u64 index, if set
 //! rejoin:   u8 flag | the role and the address, if set
 //! the lineage | the membership
@@ -42,7 +42,7 @@ pub enum Standing {
     ///
     /// The term and the vote keep the node from voting twice in one term if it joins again.
     Left,
-    /// The replica is quarantined: a log repair or a rolled-back disk may have erased votes or entries that it acknowledged.
+    /// The replica is quarantined: a log repair may have erased votes or entries that it acknowledged.
     ///
     /// Its term, vote and membership are the last readable ones, and may be outdated. It counts for no quorum until the group has
     /// removed it and it has joined again.
@@ -67,6 +67,34 @@ impl Standing {
     }
 }
 
+/// Whether a member remembers all its votes and acknowledged entries (`raft/extensions/doubt.rs`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Certainty {
+    /// It remembers them.
+    Sure,
+    /// It was created blank, and does not know yet whether the group is new.
+    Founding,
+    /// Its log was cut, or its node has gone back to an older copy of its data.
+    InDoubt,
+}
+
+impl Certainty {
+    fn code(self) -> u8 {
+        match self {
+            Self::Sure => 1,
+            Self::Founding => 2,
+            Self::InDoubt => 3,
+        }
+    }
+
+    fn from_code(code: u8) -> Result<Self, MembershipError> {
+        [Self::Sure, Self::Founding, Self::InDoubt]
+            .into_iter()
+            .find(|certainty| certainty.code() == code)
+            .ok_or(MembershipError::Malformed)
+    }
+}
+
 /// The metadata of a replica, as the node's log stores it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Description {
@@ -87,6 +115,10 @@ pub struct Description {
     pub rejoin_target: Option<Member>,
     /// Whether the replica is stopped until its data has been saved to a file. It is deleted afterwards.
     pub is_exporting: bool,
+    /// Whether the replica remembers all its promises.
+    pub certainty: Certainty,
+    /// The node's [count of rollbacks](crate::meetings::Meetings::rollbacks) for which `certainty` holds.
+    pub rollbacks: u32,
 }
 
 impl Description {
@@ -100,6 +132,8 @@ impl Description {
             barrier: None,
             rejoin_target: None,
             is_exporting: false,
+            certainty: Certainty::Sure,
+            rollbacks: 0,
         }
     }
 
@@ -132,6 +166,8 @@ impl Description {
         out.put_u8(self.standing.code());
         out.put_u8(self.is_witness.into());
         out.put_u8(self.is_exporting.into());
+        out.put_u8(self.certainty.code());
+        out.put_u32_le(self.rollbacks);
         put_option(&mut out, self.barrier, |out, (term, index)| {
             out.put_u64_le(term.0);
             out.put_u64_le(index.0);
@@ -154,6 +190,8 @@ impl Description {
             standing: Standing::from_code(bytes.try_get_u8()?)?,
             is_witness: take_flag(&mut bytes)?,
             is_exporting: take_flag(&mut bytes)?,
+            certainty: Certainty::from_code(bytes.try_get_u8()?)?,
+            rollbacks: bytes.try_get_u32_le()?,
             barrier: take_option(&mut bytes, |bytes| {
                 Ok((
                     Term(bytes.try_get_u64_le()?),

@@ -36,6 +36,7 @@ pub mod host;
 mod interner;
 pub mod leading;
 pub mod mailbox;
+pub mod meetings;
 pub mod metrics;
 mod migrate;
 pub mod outage;

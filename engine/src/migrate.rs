@@ -31,7 +31,7 @@ use std::collections::BTreeMap;
 
 use bytes::Buf;
 
-use crate::description::{Description, Standing};
+use crate::description::{Certainty, Description, Standing};
 use crate::raft::extensions::formats::{Announcement, Formats};
 use crate::raft::extensions::lineage::{Lineage, MAX_MARKS, Mark};
 use crate::raft::membership::{
@@ -60,6 +60,8 @@ pub(crate) fn description(encoded: &[u8]) -> Result<Description, MembershipError
         barrier,
         rejoin_target: notes.member("rejoin "),
         is_exporting: notes.member("exporting ").is_some(),
+        certainty: Certainty::Sure,
+        rollbacks: 0,
     })
 }
 

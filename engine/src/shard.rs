@@ -24,6 +24,7 @@ mod apply_budget;
 mod batches;
 mod bootstrap;
 mod cache_budget;
+mod doubt;
 mod durability;
 mod effects;
 mod exports;
@@ -61,6 +62,8 @@ mod turn;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+
+use bytes::Bytes;
 
 use self::batches::{BatchInFlight, MergedWrites};
 use self::effects::AdminResponse;
@@ -113,6 +116,8 @@ pub struct Shard<P, R> {
     repeated_bootstraps: Vec<BootstrapReply>,
     /// This turn's writes that remove groups from the log.
     removal_writes: Vec<GroupWrite>,
+    /// The node record that this turn writes.
+    node_record: Option<Bytes>,
     /// Replicas that are being deleted.
     removing: BTreeMap<GroupId, PendingRemoval>,
     /// Pending deletions of snapshots that arrived for groups without a replica here.
@@ -152,6 +157,7 @@ impl<P, R> Shard<P, R> {
             creation_writes: Vec::new(),
             repeated_bootstraps: Vec::new(),
             removal_writes: Vec::new(),
+            node_record: None,
             removing: BTreeMap::new(),
             orphan_snapshots: BTreeMap::new(),
             left_groups: BTreeMap::new(),
@@ -183,6 +189,7 @@ impl<P, R> Shard<P, R> {
     /// Runs one turn: handles all inputs in `inbox`, and returns the work that they cause.
     pub fn turn(&mut self, inbox: impl IntoIterator<Item = ShardInput<P, R>>) -> TurnEffects<P, R> {
         self.turn.begin();
+        self.follow_rollbacks();
         self.start_scheduled_removals();
         for (group, number) in std::mem::take(&mut self.notifications_without_batch) {
             self.step(group, Input::Durable(number));
@@ -214,6 +221,7 @@ impl<P, R> Shard<P, R> {
 
     /// Sets the state that all shards of the node share with the server, the layer above the engine that manages their replicas.
     pub fn supervise(&mut self, supervision: Arc<Supervision>) {
+        self.turn.rollbacks = supervision.meetings.rollbacks();
         self.turn.supervision = supervision;
     }
 

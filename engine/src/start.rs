@@ -34,6 +34,8 @@ impl<M: StateMachine> Start<'_, M> {
         peer_budget: &Arc<PeerBudget>,
         supervision: &Arc<Supervision>,
     ) -> Vec<Shard<P, R>> {
+        let stored = self.log.stored_node();
+        (supervision.meetings).load(&stored, self.config.incarnation, seed);
         let new_shard = |id: u32| {
             let log = Arc::clone(self.log);
             // Each shard gets its own sequence of random numbers.

@@ -366,6 +366,18 @@ pub enum ConnectionKind {
     Snapshots,
 }
 
+/// The longest [note](crate::meetings), in bytes.
+pub const MAX_NOTE_BYTES: usize = 4 << 20;
+
+/// The occasion of a [note](crate::meetings).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NoteKind {
+    /// A connection begins. The note must reach the peer before any message.
+    First,
+    /// The transport looks for news, about once in each second. It sends the note only if that has changed.
+    Periodic,
+}
+
 /// Receives the transport's messages and notifications. It is called on the transport's threads, sometimes under the
 /// transport's locks, so it must neither block nor call the transport.
 pub trait TransportObserver: Send + Sync + 'static {
@@ -377,6 +389,14 @@ pub trait TransportObserver: Send + Sync + 'static {
     fn run_messages(&self, envelopes: Vec<Envelope>) {
         self.on_messages(envelopes);
     }
+
+    /// Returns the [note](crate::meetings) for a peer, if this node sends notes.
+    fn note_for(&self, _node: NodeId, _kind: NoteKind) -> Option<Bytes> {
+        None
+    }
+
+    /// Receives a peer's note, in its order among that peer's messages.
+    fn on_note(&self, _node: NodeId, _incarnation: u64, _note: &[u8]) {}
 
     /// The state of an outgoing connection to `node` has changed.
     fn on_connection(

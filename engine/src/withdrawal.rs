@@ -9,8 +9,8 @@ pub enum Withdrawal {
     /// The group continues without the replica, and may lack some of its data. The replica is kept until that data has been exported
     /// to a file.
     Kept,
-    /// The replica's data directory was replaced by an earlier copy.
-    RolledBack,
+    /// The replica may have forgotten a vote or an acknowledged entry, and counts only together with all other voters.
+    InDoubt,
     /// The node's data directory was wiped or replaced. The group knows the member by the id of the old directory, and so does not
     /// count this replica as a member.
     Uncounted,
@@ -27,9 +27,9 @@ impl Withdrawal {
             Self::Kept => {
                 "the group goes on without this replica and may lack some of its data, so the replica stays until it is exported"
             }
-            Self::RolledBack => {
-                "this replica has lost entries that it had acknowledged, because the node runs on an earlier copy of its data \
-                 directory"
+            Self::InDoubt => {
+                "this replica may have lost entries that it had acknowledged, because the end of the node's log was damaged, or the \
+                 node runs on an earlier copy of its data directory"
             }
             Self::Uncounted => {
                 "the group does not count this replica, because the node's data directory was wiped or replaced"
@@ -50,9 +50,9 @@ impl Withdrawal {
                 "The node exports the replica to `outcasts` in its data directory, which needs twice the group's size in free \
                  space. The node's log says why an export fails."
             }
-            Self::RolledBack => {
-                "The replica rejoins when the other voters have a quorum. If too few voters have kept their data, start the nodes \
-                 on their latest volumes, or see `multiraft group recover-quorum --help`."
+            Self::InDoubt => {
+                "The replica serves again when the other voters have a quorum, or when all voters run. Start the absent voters on \
+                 their latest volumes. If one stays away, see `multiraft node continue-without --help`."
             }
             Self::Uncounted => {
                 "The replica rejoins when the other voters have a quorum, and no other process has its node's id. If too few \

@@ -10,7 +10,9 @@ use multiraft_engine::raft::{Group, Limits, RoleName};
 use multiraft_engine::traits::Room;
 use multiraft_engine::types::{Index, Term};
 
-use super::replica::{effects_of, hear, id, member, members, no_op, promote, replica, step};
+use super::replica::{
+    effects_of, hear, id, member, members, message_from, no_op, promote, replica, step,
+};
 
 const HEARTBEAT: Message = Message::Heartbeat {
     commit: Index::ZERO,
@@ -202,6 +204,40 @@ fn a_change_commits_only_when_a_remaining_voter_with_data_has_it() {
     assert_eq!(group.log().commit(), Index(10));
     hear(&mut group, 2, Term(3), accepted(11));
     assert_eq!(group.log().commit(), Index(11));
+}
+
+/// Any unread entry may be such a change.
+#[test]
+fn a_restarted_leader_commits_only_when_it_has_read_its_unapplied_entries() {
+    let mut group = replica([Voter, Voter, Witness]);
+    let give = |group: &mut Group, input| {
+        group.step(input);
+        let effects = group.take_effects(&mut |_, _, _| Ok(Vec::new())); // The read is still in progress.
+        if let Some((number, _)) = effects.write {
+            group.step(Input::Durable(number));
+        }
+    };
+    for _ in 0..2 * Limits::default().election_ticks {
+        if group.role() == RoleName::Follower {
+            give(&mut group, Input::Tick);
+        }
+    }
+    let pre_vote = Message::PreVoteResponse { granted: true };
+    give(&mut group, message_from(2, Term(3), pre_vote));
+    let vote = Message::RequestVoteResponse {
+        granted: true,
+        last_index: Index(9),
+        last_term: Term(2),
+    };
+    for (peer, message) in [(2, vote), (2, accepted(10)), (3, accepted(10))] {
+        give(&mut group, message_from(peer, Term(3), message));
+    }
+    assert!(group.log().has_unscanned_entries());
+    assert_eq!(
+        (group.role(), group.log().commit()),
+        (RoleName::Leader, Index(3))
+    );
+    apply_up_to(&mut group, 10);
 }
 
 /// A witness counts for the quorum at once, and a single request may be a late one from a node that is gone.

@@ -14,6 +14,7 @@ use crate::frame_reader::{FRAME_TIMEOUT_FACTOR, read_frames};
 use crate::frame_writer::FrameWriter;
 use crate::handshake::Peer;
 use crate::link::{Common, Link, TakenItems};
+use crate::notes::NoteSender;
 use crate::stream::{Stream, Writer};
 use crate::woken::when_woken;
 
@@ -60,7 +61,11 @@ async fn write_frames(writer: Writer, link: &Link, generation: u64) -> Result<()
     let [frames_sent, bytes_sent] = [&metrics.frames_sent, &metrics.bytes_sent]
         .map(|family| family.get_or_create(&link.label).clone());
     let heartbeats_per_frame = link.heartbeats_per_frame.clone();
-    let frame_writer = FrameWriter::new(writer, frames_sent, bytes_sent, heartbeats_per_frame);
+    let mut frame_writer = FrameWriter::new(writer, frames_sent, bytes_sent, heartbeats_per_frame);
+    let mut notes = NoteSender::default();
+    if let Some(first_note) = notes.take_due(link, Instant::now()) {
+        frame_writer.push_note(first_note);
+    }
     let shared_writer = Arc::new(Mutex::new(frame_writer));
     // Threads that send a message may also write to the connection directly, so the writer is shared.
     link.set_frame_writer(generation, &shared_writer);
@@ -91,7 +96,11 @@ async fn write_frames(writer: Writer, link: &Link, generation: u64) -> Result<()
             }
             // `encode_items` encodes the taken messages as a frame, or a ping if there are none.
             frame_writer.encode_items(|item| link.on_oversized(item));
-            ping_at = Instant::now() + ping_period;
+            let now = Instant::now();
+            if let Some(note) = notes.take_due(link, now) {
+                frame_writer.push_note(note);
+            }
+            ping_at = now + ping_period;
         };
         drop(frame_writer);
         // The task sleeps until a message is queued, a message that was held back for batching is due, or a ping is due.

@@ -21,6 +21,7 @@ use crate::error::Error;
 use crate::fragments;
 use crate::frame::{self, HEADER_BYTES};
 use crate::link::Link;
+use crate::notes;
 use crate::stream::Reader;
 
 /// The normal size of the receive buffer. One read can fill it with several small frames.
@@ -108,9 +109,18 @@ pub(crate) async fn read_frames(
         if let Some(bytes) = fragments::decode_header(&header)? {
             bytes_received.inc_by(bytes as u64);
             frames.read_fragment(bytes).await?;
+        } else if let Some(header) = notes::Header::decode(&header)? {
+            let note = frames.read_body(header.bytes).await?;
+            bytes_received.inc_by((HEADER_BYTES + note.len()) as u64);
+            header.check(&note)?;
+            if let Some(observer) = link.common.observer() {
+                observer.on_note(link.node, incarnation, &note);
+            }
         } else {
             let header = frame::decode_header(&header)?;
-            let body = frames.read_body(header).await?;
+            let body = frames
+                .read_body(header.meta_bytes + header.block_bytes)
+                .await?;
             bytes_received.inc_by((HEADER_BYTES + body.len()) as u64);
             deliver(link, incarnation, header, body)?;
         }
@@ -146,9 +156,8 @@ impl FrameReader<'_> {
         Ok(header)
     }
 
-    /// Reads the two sections of a frame's body: the messages ("meta"), and the blocks of log entries that they carry.
-    async fn read_body(&mut self, header: frame::Header) -> Result<Bytes, Error> {
-        let body_bytes = header.meta_bytes + header.block_bytes;
+    /// Reads the bytes that follow the header of a frame or of a note.
+    async fn read_body(&mut self, body_bytes: usize) -> Result<Bytes, Error> {
         if self.buffer.len() < body_bytes {
             // `fill` limits each pause between two reads. The outer timeout limits the time for the whole body.
             let filled = timeout(self.frame_timeout(), self.fill(body_bytes)).await;

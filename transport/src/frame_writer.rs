@@ -90,6 +90,12 @@ impl FrameWriter {
         }
     }
 
+    /// Queues an encoded note behind the encoded frames.
+    pub fn push_note(&mut self, note: Bytes) {
+        self.bytes_sent.inc_by(note.len() as u64);
+        self.unwritten.push_back(note);
+    }
+
     /// Encodes the messages in `self.items`, almost always as one frame. It writes nothing: the next flush does that.
     ///
     /// If there are no messages, it encodes a ping, which is an empty frame. A message that is too large for any frame is skipped

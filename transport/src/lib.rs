@@ -26,6 +26,7 @@
 //!   data of other groups if it is large, or if it is briefly delayed to share a frame.
 //! - Control messages, such as heartbeats and votes, keep their order and overtake data ([`queue`]).
 //! - A message that cannot be queued or sent is dropped and counted. A sender never blocks.
+//! - The engine's first note on a connection precedes all its messages.
 //! - No frame exceeds the receiver's limits.
 //! - Bytes from a peer are validated before use, and lengths are checked before memory is allocated.
 //!
@@ -58,6 +59,7 @@ pub mod introduce;
 pub mod link;
 pub mod links;
 pub mod metrics;
+mod notes;
 mod p521;
 pub mod pending;
 pub mod ports;

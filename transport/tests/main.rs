@@ -18,6 +18,7 @@ mod introductions_hostile;
 mod lanes;
 mod links;
 mod memory;
+mod notes;
 mod secret;
 mod snapshot_protocol;
 mod snapshot_rules;

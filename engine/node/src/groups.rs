@@ -53,9 +53,9 @@ impl<M: StateMachine> Node<M> {
     /// has rejoined the group. This call starts the rejoin, which needs a quorum of the other voters. Reads on the wiped node fail until
     /// it is a voter again.
     ///
-    /// A member that has been offline ever since the wiped node was first added has never seen the lost data directory, so it cannot
-    /// detect the wipe. Acknowledged commands can be lost if such members and the wiped nodes together are a majority of `members`.
-    /// For example, node 3 of three has never been online, and node 1 is wiped. Nodes 1 and 3 can then start the group again, empty.
+    /// The first group of some nodes elects a leader only when all of them run, because a new node cannot tell itself from a wiped one.
+    /// Later groups among these nodes need a majority. Acknowledged commands can be lost if all `members` are wiped, or the only one:
+    /// they then start the group again, empty.
     ///
     /// # Errors
     /// The members are invalid or omit this node, or the log cannot be written. A node that has left the group gets

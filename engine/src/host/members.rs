@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
@@ -215,6 +216,33 @@ impl<M: StateMachine> Host<M> {
         let input = |reply| ShardInput::Recover(group, survivors, seen, reply);
         let response = self.inner.call_shard(group, input).await;
         response.unwrap_or(Err(RecoverError::Stopped))
+    }
+
+    /// Ends the doubt of this node's replicas that [wait](crate::shard::GroupStatus::awaited) for the `absent` nodes, and returns
+    /// their groups. An empty list selects all groups. The absent nodes stay members.
+    ///
+    /// A write is lost if this node has forgotten it, and only the absent nodes still hold it.
+    pub async fn continue_without(
+        &self,
+        groups: &[GroupId],
+        absent: &BTreeSet<NodeId>,
+    ) -> BTreeSet<GroupId> {
+        // A query that is repeated drops its earlier responses, so the groups are collected beside it.
+        let continued = Arc::new(Mutex::new(BTreeSet::new()));
+        let request = |_, reply: Reply<Vec<()>>| {
+            let continued = Arc::clone(&continued);
+            let collect = Box::new(move |of_shard: Vec<GroupId>| {
+                continued.lock().extend(of_shard);
+                reply(Vec::new());
+            });
+            Some(ShardInput::ContinueWithout(
+                groups.to_vec(),
+                absent.clone(),
+                collect,
+            ))
+        };
+        self.query_shards(request).await;
+        std::mem::take(&mut *continued.lock())
     }
 }
 

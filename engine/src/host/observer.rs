@@ -6,6 +6,8 @@
 use std::sync::{Weak, mpsc};
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::{Inner, Proposal, Read};
 use crate::mailbox::{Lane, Weight};
 use crate::raft::message::Envelope;
@@ -13,7 +15,8 @@ use crate::shard::ShardInput;
 use crate::snapshot::{SnapshotSending, Travelling};
 use crate::state_machine::StateMachine;
 use crate::traits::{
-    ConnectionKind, ConnectionState, LogError, LogObserver, PeerAddress, TransportObserver,
+    ConnectionKind, ConnectionState, LogError, LogObserver, NoteKind, PeerAddress,
+    TransportObserver,
 };
 use crate::types::{GroupId, Index, NodeId};
 
@@ -151,6 +154,22 @@ impl<M: StateMachine> TransportObserver for Observer<M> {
         inner.split_by_shard(envelopes, |shard_id, envelopes| {
             inner.push_and_run(shard_id, || inner.push_messages(shard_id, envelopes));
         });
+    }
+
+    fn note_for(&self, node: NodeId, kind: NoteKind) -> Option<Bytes> {
+        Some(
+            self.host
+                .upgrade()?
+                .supervision
+                .meetings
+                .note_for(node, kind),
+        )
+    }
+
+    fn on_note(&self, peer: NodeId, incarnation: u64, note: &[u8]) {
+        if let Some(inner) = self.host.upgrade() {
+            inner.supervision.meetings.on_note(peer, incarnation, note);
+        }
     }
 
     fn on_connection(

@@ -74,7 +74,7 @@ impl<M: StateMachine> Host<M> {
     /// to skip that shard.
     ///
     /// Load balancing can move a group to another shard, so a query could miss it. The query is repeated if any group has moved.
-    async fn query_shards<T: Send + 'static>(
+    pub(super) async fn query_shards<T: Send + 'static>(
         &self,
         request: impl Fn(usize, Reply<Vec<T>>) -> Option<ShardInput<Proposal<M>, Read>>,
     ) -> Vec<T> {

@@ -34,6 +34,8 @@ use crate::types::{Index, NodeId, Term};
 pub struct Candidate {
     /// Whether each voter that has responded has granted its vote.
     pub(super) votes: BTreeMap<NodeId, bool>,
+    /// The voters that have responded [in doubt](super::extensions::doubt), each with the nonce of its doubt.
+    pub(super) doubts: BTreeMap<NodeId, u64>,
     /// Whether the candidate's own vote has been attached to a disk write. The vote counts only when that write is durable.
     ///
     /// In an election, the write stores the vote. In a pre-vote, the vote is not stored, but it still waits for all earlier writes.
@@ -89,6 +91,7 @@ impl Group {
             && !self.has_stuck_disk()
             && !self.log.has_waiting_conf_change(self.applied_conf_index)
             && self.hard_state.term < Term(u64::MAX)
+            && self.inquiry_allows_campaign() // a replica in doubt first learns the terms of all voters
     }
 
     /// Whether this replica is campaigning for a quorum recovery. The role is checked too, because `survivors()` stays set after the
@@ -153,19 +156,22 @@ impl Group {
 
     /// Sends a pre-vote or vote request to every other voter.
     fn request_votes(&mut self, transfer: bool) {
-        let request = self.vote_request(transfer);
-        let is_pre_vote = matches!(self.role, Role::PreCandidate(_));
         for peer in self.configuration.all() {
-            if peer == self.node || !self.configuration.votes(peer) {
-                continue;
+            if peer != self.node && self.configuration.votes(peer) {
+                self.request_vote(peer, transfer);
             }
-            if is_pre_vote {
-                self.send_in_term(peer, self.hard_state.term.next(), Message::PreVote(request));
-            } else {
-                // The request may be sent before the candidate's log is durable, and a crash may then shorten that log. The response
-                // therefore repeats the request's last index and term, and `on_vote_response` ignores a grant for another log.
-                self.send(peer, Message::RequestVote(request));
-            }
+        }
+    }
+
+    /// Sends the request of the running pre-vote or election to one voter.
+    pub(super) fn request_vote(&mut self, peer: NodeId, transfer: bool) {
+        let request = self.vote_request(transfer);
+        if matches!(self.role, Role::PreCandidate(_)) {
+            self.send_in_term(peer, self.hard_state.term.next(), Message::PreVote(request));
+        } else {
+            // The request may be sent before the candidate's log is durable, and a crash may then shorten that log. The response
+            // therefore repeats the request's last index and term, and `on_vote_response` ignores a grant for another log.
+            self.send(peer, Message::RequestVote(request));
         }
     }
 
@@ -357,6 +363,7 @@ impl Group {
         // 2. It crashes, and restarts in term 0.
         // 3. It wins term 1 again, and appends a different entry 1. The logs differ, and no consistency check can detect that.
         let has_own_vote = candidate.votes.contains_key(&self.node);
+        let result = self.discount_votes_in_doubt(result);
         match (result, &self.role) {
             (VoteResult::Lost, _) => self.become_follower(self.hard_state.term, None),
             (VoteResult::Won, Role::PreCandidate(_)) => {

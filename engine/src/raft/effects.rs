@@ -145,6 +145,10 @@ pub enum Input {
     /// A follower of that peer still names it as the leader, but stops forwarding requests to it. Unless reads use leases, that follower
     /// also shortens its election timeout.
     PeerDown(NodeId),
+    /// The node has found that it runs on an older copy of its data, which puts the replica into doubt.
+    RolledBack,
+    /// An operator ends the replica's doubt, although these nodes are absent.
+    ContinueWithout(BTreeSet<NodeId>),
 }
 
 /// The immediate result of a proposal.
@@ -229,6 +233,8 @@ pub struct Effects {
     /// The index of an entry that can no longer be read from the log. If the entry is already applied, a new local snapshot lets the
     /// log discard it. Otherwise a peer must send a snapshot.
     pub unreadable: Option<Index>,
+    /// The voters for which a replica in doubt has waited too long. It reports them once in each election timeout.
+    pub awaited: Vec<NodeId>,
     /// The reason why the group has refused this node's request to join.
     pub join_refused: Option<JoinRefusal>,
     /// Set if this replica has left the group or was removed from it. The value is the membership that excludes the replica.
@@ -249,6 +255,7 @@ impl Effects {
             && self.leader.is_none()
             && self.learned.is_empty()
             && self.unreadable.is_none()
+            && self.awaited.is_empty()
             && self.join_refused.is_none()
             && self.left.is_none()
     }

@@ -129,17 +129,21 @@ impl Group {
     /// The commit index in a heartbeat never exceeds the leader's match index for this follower. That match index is wrong if this
     /// node's disk was wiped. The group detects a wipe by the id of the node's data directory, its *incarnation*:
     ///
-    /// - If the membership records this incarnation, the match index can be trusted, and the limit is the end of the log.
+    /// - If the membership records this incarnation and the replica is not in doubt, the match index can be trusted, and the limit is the end of the log.
     /// - Otherwise, the limit is the end of the latest append of this leader that has matched this log.
     pub(super) fn heartbeat_commit_limit(&self) -> Index {
         let MatchedAppend { term, last } = self.latest_match;
-        if self.is_own_incarnation_recorded() {
+        if self.trusts_match_index() {
             self.log.last()
         } else if term == self.hard_state.term {
             last.min(self.log.last())
         } else {
             Index::ZERO // no append of this leader has matched yet
         }
+    }
+
+    fn trusts_match_index(&self) -> bool {
+        self.is_own_incarnation_recorded() && self.doubt.is_none()
     }
 
     /// Handles a heartbeat: resets the election timer, advances the commit index, and responds.
@@ -156,7 +160,7 @@ impl Group {
         self.log.commit_to(commit.min(commit_limit));
         // If the limit has held the commit index back, the replica needs an append to raise the limit. It therefore acknowledges only its
         // own commit index. That is less than the leader's match index for it, so the leader responds with an append.
-        if commit > commit_limit && !self.is_own_incarnation_recorded() {
+        if commit > commit_limit && !self.trusts_match_index() {
             let last = self.log.commit();
             self.acknowledge_up_to(from, last);
         }

@@ -33,6 +33,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use litemap::LiteMap;
 
+use super::extensions::doubt::PeerDoubt;
 use super::extensions::joining::JoinRound;
 use super::message::JoinRequest;
 use super::progress::{Progress, Wanted};
@@ -60,6 +61,8 @@ pub struct Leader {
     /// The incarnations that peers have reported, but that the membership does not record yet. An incarnation is the random id of a
     /// node's data directory, which reveals a wiped disk.
     pub(super) unrecorded_incarnations: LiteMap<NodeId, u64>,
+    /// The peers that have responded [in doubt](super::extensions::doubt) in this term.
+    pub(super) doubts: LiteMap<NodeId, PeerDoubt>,
     /// Two samples of the log's last index, the older one first. A sample is taken every [`LAST_INDEX_SAMPLE_TICKS`] ticks. Appends to
     /// witnesses stop waiting for a voter whose log has not reached the older sample.
     pub(super) recent_last_indexes: [Index; 2],
@@ -151,10 +154,10 @@ impl Group {
     /// A leader commits entries of earlier terms only by committing one of its own term (Raft §5.4.2). The empty entry does that
     /// without waiting for a client (Raft §8).
     pub(super) fn start_leading(&mut self) {
-        assert!(
-            matches!(self.role, Role::Candidate(_)),
-            "only a candidate wins an election"
-        );
+        let Role::Candidate(candidate) = &mut self.role else {
+            unreachable!("only a candidate wins an election");
+        };
+        let doubts = std::mem::take(&mut candidate.doubts);
         assert_eq!(self.vote(), Some(self.node), "a leader has its own vote");
         let last = self.log.last();
         let mut peers = self.configuration.all();
@@ -169,6 +172,7 @@ impl Group {
             reads: ReadRounds::default(),
             ticks: 0,
             unrecorded_incarnations: LiteMap::new(),
+            doubts: LiteMap::new(),
             recent_last_indexes: [Index::ZERO; 2],
             join_rounds: BTreeMap::new(),
             pending_rejoin: None,
@@ -196,6 +200,7 @@ impl Group {
         self.log.stage(term, EntryKind::Noop, Bytes::new());
         self.role = Role::Leader(Box::new(leader));
         self.update_is_leaving();
+        self.name_first_barriers(&doubts);
         self.election.campaigns_first = false; // the preferred leader of a new group campaigns at once, but only until it has led
         // A replica that has transferred the leadership away does not ask for it back. Winning an election lifts that restriction.
         self.clear_transfer_record();

@@ -13,7 +13,8 @@
 //! | The node joins a running group. | `Joining` → `Member` |
 //! | The node leaves, and a quorum confirms its removal. | `Member` → `Deleting` → `Left` |
 //! | The disk was wiped. | `Uncounted` → `Deleting` → `Rejoining` → `AwaitingRole` → `Member` |
-//! | The disk was rolled back to an older copy. | `Quarantined` → `Deleting` → `Rejoining` → `AwaitingRole` → `Member` |
+//! | The log was cut, or the disk was rolled back to an older copy. | `InDoubt` → `Member` |
+//! | A repair has discarded the log. | `Quarantined` → `Deleting` → `Rejoining` → `AwaitingRole` → `Member` |
 //! | The group continues without the replica, and may lack its data. | `Outcast` or `Exporting` → `Deleting` → `Left` |
 //! | The state is unusable for a while. | `Member` → `Halted` or `Refilling` → `Member` |
 //! | The log may have diverged from other members' logs. | `Member` → `InConflict` or `Unverified` |
@@ -28,7 +29,7 @@ mod tests;
 pub(super) use self::state::Lifecycle;
 use self::state::StopReason;
 use super::Group;
-use crate::description::Standing;
+use crate::description::{Certainty, Standing};
 use crate::raft::membership::{Member, Membership};
 use crate::types::NodeId;
 
@@ -45,10 +46,9 @@ pub(crate) enum Phase {
     /// A *quorum recovery* has excluded the replica: after a loss of quorum, an operator has continued the group with other members
     /// only. The replica is stopped like an `Exporting` one, but another recovery may include it again.
     Outcast,
-    /// The replica's disk may have lost a vote or an acknowledged entry, for example in a rollback to an older copy. The replica has
-    /// to leave its group and join again.
+    /// A repair has discarded the replica's log. The replica has to leave its group and join again.
     Quarantined,
-    /// The node has created this empty replica automatically, to replace one whose disk was wiped or rolled back. The replica joins its
+    /// The node has created this empty replica automatically, to replace one whose disk was wiped or repaired. The replica joins its
     /// group like a `Joining` one.
     Rejoining,
     /// The replica is new to a running group, and has no log. It first asks for the group's commit index, its *barrier*. It becomes a
@@ -71,6 +71,8 @@ pub(crate) enum Phase {
     /// The replica is too far behind to check whether its log has diverged from the leader's. It exports its data as a precaution, and
     /// then follows that leader.
     Unverified,
+    /// The replica may have forgotten a vote or an acknowledged entry ([`super::extensions::doubt`]).
+    InDoubt,
     /// The replica has rejoined and received its state. It waits to get its former role, such as voter, back.
     AwaitingRole,
     /// The replica has its log and its state. Only its role in the configuration, such as voter or learner, limits what it may do.
@@ -139,7 +141,7 @@ impl Phase {
             Self::Uncounted                => (Votes::InNewerConfiguration, Leads::Never,        false, AfterRemoval),
             Self::Halted | Self::Refilling => (Votes::Yes,                  Leads::AsLastResort, false, AfterRemoval),
             Self::InConflict               => (Votes::Yes,                  Leads::Yes,          false, AfterExport),
-            Self::Unverified
+            Self::Unverified | Self::InDoubt
             | Self::AwaitingRole           => (Votes::Yes,                  Leads::Yes,          false, AfterRemoval),
             Self::Member                   => (Votes::Yes,                  Leads::Yes,          true,  AfterRemoval),
         };
@@ -156,19 +158,20 @@ impl Phase {
             Self::Left => starts_joining,
             Self::Deleting => starts_joining || next == Self::Left,
             Self::Exporting => next == Self::Deleting,
-            // Another quorum recovery may include an outcast again.
-            Self::Outcast => stops_running || runs_with_log,
             // No snapshot can restore a lost vote or acknowledgement, so the replica never returns to a phase with a vote.
             Self::Quarantined => stops_running,
             // `Left` is reached only through `Deleting`.
             Self::Joining | Self::Rejoining => next != Self::Left,
-            Self::Uncounted
+            // Another quorum recovery may include an outcast again.
+            Self::Outcast
+            | Self::Uncounted
             | Self::Halted
             | Self::Refilling
             | Self::InConflict
             | Self::Unverified
+            | Self::InDoubt
             | Self::AwaitingRole
-            | Self::Member => stops_running || runs_with_log || next == Self::Quarantined,
+            | Self::Member => stops_running || runs_with_log,
         };
         self == next || is_allowed
     }
@@ -209,6 +212,7 @@ impl Group {
             (Phase::Refilling, self.log.needs_or_restores_snapshot()),
             (Phase::InConflict, self.is_stopped_by_conflict()),
             (Phase::Unverified, self.needs_export()),
+            (Phase::InDoubt, self.certainty() == Certainty::InDoubt),
             (Phase::AwaitingRole, seeks_former_role),
         ];
         (conditions.into_iter()).filter_map(|(phase, applies)| applies.then_some(phase))

@@ -34,8 +34,6 @@ mod compaction;
 mod conf_changes;
 mod read;
 
-use std::collections::VecDeque;
-
 use bytes::Bytes;
 use smallvec::SmallVec;
 
@@ -94,7 +92,7 @@ pub struct RaftLog {
     /// For the next write: the last index to compact.
     compact_to: Option<Index>,
     /// For the next write: the index and term of an installed snapshot. The stored log is discarded, and begins anew after it.
-    restart_after: Option<(Index, Term)>,
+    restart_after: Option<Box<(Index, Term)>>,
     /// The index of an installed snapshot that the state machine has not restored yet.
     restoring_snapshot: Option<Index>,
     /// Whether the state machine has lost its data. Nothing can be applied until a snapshot replaces that data.
@@ -108,7 +106,7 @@ pub struct RaftLog {
     /// The last index and the size in bytes of each batch of entries that is queued for the state machine.
     apply_batches: SmallQueue<(Index, usize)>,
     /// The unapplied configuration changes, except for those that `scan` has not found yet.
-    conf_changes: VecDeque<(Index, ConfChange)>,
+    conf_changes: Vec<(Index, ConfChange)>,
     /// The progress of the search for configuration changes in the entries from before the restart.
     scan: Scan,
     /// The number of truncations and snapshot installations. If it changes during a read from storage, that read may be stale.
@@ -177,7 +175,7 @@ impl RaftLog {
             unreadable: Index::ZERO,
             apply_rule,
             apply_batches: SmallQueue::default(),
-            conf_changes: VecDeque::new(),
+            conf_changes: Vec::new(),
             scan: Scan {
                 last_scanned: Index::ZERO,
                 end: last,
@@ -263,7 +261,7 @@ impl RaftLog {
     /// Moves all unwritten changes into `write`.
     pub fn take_unwritten(&mut self, write: &mut GroupWrite) {
         self.seal();
-        write.restart_after = self.restart_after.take();
+        write.restart_after = self.restart_after.take().map(|position| *position);
         write.compact_to = self.compact_to.take();
         write.truncate_from = self.truncate_from.take();
         write.blocks = std::mem::take(&mut self.unwritten);

@@ -56,6 +56,7 @@ impl Envelope {
             node: self.from,
             incarnation: self.incarnation,
             term: self.term,
+            doubt: self.message.doubt(),
         }
     }
 }
@@ -66,6 +67,8 @@ pub(crate) struct Sender {
     pub node: NodeId,
     pub incarnation: u64,
     pub term: Term,
+    /// The nonce with which the message was marked, if its sender is in doubt.
+    pub doubt: Option<u64>,
 }
 
 /// A request or a response.
@@ -211,7 +214,7 @@ pub enum Message {
         /// A random number that the response repeats, by which the sender ignores responses to an earlier replica's requests.
         nonce: u64,
     },
-    /// The response to [`Message::BarrierRequest`]. The envelope has the barrier's term.
+    /// The response to [`Message::BarrierRequest`], and a leader's to [`Message::InDoubt`]. The envelope has the barrier's term.
     BarrierResponse {
         /// The nonce of the request.
         nonce: u64,
@@ -240,6 +243,40 @@ pub enum Message {
     /// The response to [`Message::HistoryRequest`]. It is also sent without a request: by a leader before its first append, and by a
     /// replica that has found a diverged log.
     HistoryResponse(Report),
+
+    // Doubt (`extensions/doubt.rs`)
+    /// A response of a replica that may have forgotten a promise.
+    InDoubt {
+        /// The random number of the sender's doubt, which a [`Message::BarrierResponse`] repeats.
+        nonce: u64,
+        /// A response that [counts for a quorum](Message::counts_for_quorum).
+        response: Box<Self>,
+    },
+    /// Asks a voter for its term, and whether the group has begun there.
+    DoubtRequest {
+        /// The random number of the sender's doubt.
+        nonce: u64,
+        /// The digest of the initial members' ids and roles, if the sender knows them.
+        founders: Option<u32>,
+    },
+    /// The response to [`Message::DoubtRequest`].
+    DoubtResponse {
+        /// The nonce of the request.
+        nonce: u64,
+        /// What the sender's node has of the group.
+        presence: Presence,
+    },
+}
+
+/// What a node has of a group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Presence {
+    /// It has no replica, or one without a term and without entries.
+    Blank,
+    /// Its replica has been in an election, or joins the group.
+    Begun,
+    /// Its replica has other initial members than the one that asks, or has left the group.
+    OtherFounding,
 }
 
 /// The sender's membership and the summary of its log, which the receiver compares with its own.

@@ -37,7 +37,8 @@
 //!
 //! - A **witness** is a member that votes but stores no data.
 //! - A **joining** replica is new to a running group, and waits for the leader's snapshot.
-//! - A **quarantined** replica may have lost votes or entries on its disk. It takes no part in Raft until it has rejoined.
+//! - A replica **in doubt** may have forgotten votes or entries. It counts only together with all other voters.
+//! - A **quarantined** replica has lost its log in a repair. It takes no part in Raft until it has rejoined.
 //! - Each group has a **preferred leader**, which its id selects. This spreads the leaders of many groups over the nodes.
 
 pub mod candidate;
@@ -76,6 +77,7 @@ pub use self::limits::{CommitNotice, Joins, Limits, OnRemoval};
 
 use self::candidate::Candidate;
 use self::effects::{Effects, Input, Source};
+use self::extensions::doubt::Doubt;
 use self::extensions::formats::NodeFormat;
 use self::extensions::history::History;
 use self::extensions::quiescence::Quiescence;
@@ -166,6 +168,8 @@ pub struct Group {
     // Extensions
     /// The state of joining, leaving and quarantine.
     lifecycle: Lifecycle,
+    /// Set while the replica may have forgotten a vote or an acknowledged entry. Only a member can be in doubt.
+    doubt: Option<Box<Doubt>>,
     /// The data that detects a diverged copy of the group, such as one that was bootstrapped twice.
     history: History,
     /// The state of quiescence, in which an idle group suspends its heartbeats and election timers.
@@ -225,7 +229,10 @@ impl Group {
             Input::Halt => self.on_halt(),
             Input::Unreadable(index) => self.on_unreadable(index),
             Input::PeerDown(node) => self.on_peer_down(node),
+            Input::RolledBack => self.on_rollback(),
+            Input::ContinueWithout(absent) => self.on_continue_without(&absent),
         }
+        self.end_doubt_at_barrier();
         assert!(term <= self.hard_state.term, "term went back"); // Raft §5.1
         assert!(commit <= self.log.commit(), "commit index went back"); // Raft §5.3
     }
@@ -251,6 +258,7 @@ impl Group {
             "only committed entries are applied"
         );
         self.scan_for_conf_changes(source);
+        self.end_doubt_at_barrier(); // the scan may have allowed a commit
         self.send_appends(source);
         self.hard_state.commit = self.log.commit();
         self.queue_write();

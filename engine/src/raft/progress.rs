@@ -160,6 +160,17 @@ impl Progress {
         has_data && self.matched > Index::ZERO && commit.0 <= self.matched.0 + max_lag
     }
 
+    /// Forgets what the peer has acknowledged, and probes its log again. `last` is the leader's last index.
+    pub(super) fn forget_match(&mut self, last: Index) {
+        self.matched = Index::ZERO;
+        if !matches!(self.state, ProgressState::Snapshot(_)) {
+            self.next = last.next();
+            self.reset(ProgressState::Probe);
+            self.schedule(Wanted::Append);
+        }
+        self.sent_commit = Index::ZERO;
+    }
+
     /// Frees the memory of an empty window.
     pub(super) fn shrink_queues(&mut self) {
         self.inflight.shrink_to_fit();

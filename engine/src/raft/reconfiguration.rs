@@ -192,7 +192,7 @@ impl Group {
         };
         // The quorum is tested as an election in which each available node votes yes. `halves` are the two voter sets of a joint
         // configuration.
-        let vote = |id| Some(is_available(id));
+        let vote = |id| Some(is_available(id) && !self.is_in_doubt(id));
         next.halves() == self.configuration.halves()
             || joint_vote(next.halves(), vote) == VoteResult::Won
     }
@@ -260,6 +260,7 @@ impl Group {
             .unrecorded_incarnations
             .retain(|id, _| members.contains(id));
         leader.join_rounds.retain(|id, _| members.contains(id));
+        leader.doubts.retain(|id, _| members.contains(id));
         let is_excluded = |id: &NodeId| {
             (leader.survivors.as_ref()).is_some_and(|survivors| !survivors.contains(id))
         };

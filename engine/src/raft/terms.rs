@@ -64,7 +64,10 @@ impl Group {
         }
         // The logs are compared only if both nodes have an incarnation. The value 0 means that a node has none.
         let has_incarnations = self.incarnation != 0 && envelope.incarnation != 0;
-        let (sender, message) = (envelope.sender(), envelope.message);
+        let (sender, mut message) = (envelope.sender(), envelope.message);
+        if let Message::InDoubt { response, .. } = message {
+            message = *response; // `sender` keeps the doubt
+        }
         if has_incarnations {
             self.check_history(sender, message); // calls `on_history_checked_message` if the check passes
         } else {
@@ -85,7 +88,8 @@ impl Group {
         }
         // A valid response always comes from a member. Requests from non-members pass here, because a new replica learns of its group
         // from them.
-        if message.is_response() && !self.configuration.contains(from) {
+        if message.is_response() && !self.configuration.contains(from) && !self.needs_vote_of(from)
+        {
             tracing::debug!(group = %self.id, %from, "dropped a response from a non-member");
             return;
         }
@@ -101,6 +105,9 @@ impl Group {
             && self.intercept_non_member_message(from, term, &message)
         {
             return;
+        }
+        if let Some(nonce) = sender.doubt {
+            self.record_peer_doubt(sender, nonce, &message);
         }
         // The pre-vote of a quorum recovery uses a term far above the current one, so its responses are handled before `check_term`.
         if self.intercept_in_recovery_pre_vote(from, term, &message) {
@@ -179,11 +186,18 @@ impl Group {
             // The last two concern the balance of the node's leaderships, which the shard keeps (`shard/leader_transfers.rs`).
             Message::HistoryRequest { .. }
             | Message::BarrierResponse { .. }
+            | Message::InDoubt { .. }
             | Message::StaleTerm
             | Message::LeadershipOffer
             | Message::WillingToLead => {}
             Message::Join(request) => self.on_join(from, *request),
             Message::JoinRefused(reason) => self.on_join_refused(reason),
+            Message::DoubtRequest { nonce, founders } => {
+                self.on_doubt_request(from, term, nonce, founders);
+            }
+            Message::DoubtResponse { nonce, presence } => {
+                self.on_doubt_response(from, term, nonce, presence);
+            }
             Message::PreVote(request) => self.on_pre_vote(from, term, request),
             Message::RequestVote(request) => self.on_request_vote(from, request),
             Message::PreVoteResponse { granted } => self.on_pre_vote_response(from, granted),

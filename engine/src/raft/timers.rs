@@ -53,6 +53,7 @@ impl Group {
             (self.election.promise_elapsed + 1).min(self.limits.election_ticks);
         // The timers of the extensions also run while the replica is quiesced.
         self.tick_history_checks(); // the comparisons of this log with the peers' logs
+        self.tick_inquiry(); // the questions of a replica in doubt
         self.tick_conflict(); // the peers whose logs have diverged
         self.tick_membership_goal(); // this node's request to join or leave
         self.announce_format(); // the version of the state machine's commands that this node supports
@@ -215,6 +216,7 @@ impl Group {
             && has_recent_leader
             && !would_time_out
             && self.lifecycle.is_settled()
+            && self.doubt.is_none()
             && self.is_own_incarnation_recorded()
             && !self.must_announce_format()
     }

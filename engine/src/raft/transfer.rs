@@ -23,7 +23,7 @@ impl Group {
             return;
         }
         let last = self.log.last();
-        let may_lead = self.configuration.may_lead(to);
+        let may_lead = self.configuration.may_lead(to) && !self.is_in_doubt(to);
         match &mut self.role {
             Role::Leader(leader) => {
                 let Some(peer) = leader.peers.get_mut(&to).filter(|_| may_lead) else {
@@ -83,7 +83,7 @@ impl Group {
         rotation: u64,
         is_eligible: impl Fn(&super::progress::Progress) -> bool,
     ) -> Option<(NodeId, Index)> {
-        let candidates = self.progress();
+        let candidates = self.progress().filter(|(id, _)| !self.is_in_doubt(*id));
         let candidates =
             candidates.filter(|(id, peer)| self.configuration.may_lead(*id) && is_eligible(peer));
         let mut candidates: Vec<_> = candidates.map(|(id, peer)| (id, peer.matched)).collect();

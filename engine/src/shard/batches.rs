@@ -44,6 +44,8 @@ pub(super) struct BatchInFlight {
     pub(super) installs: Vec<(GroupId, Snapshot)>,
     /// Groups that the batch removes from the log.
     pub(super) removed_groups: Vec<GroupId>,
+    /// Whether the batch has the node record.
+    has_node_record: bool,
 }
 
 impl<P, R> Shard<P, R> {
@@ -111,7 +113,12 @@ impl<P, R> Shard<P, R> {
     /// - If no batch is in flight either, messages and replies are released at once, and the rest in the next turn.
     fn submit_batch(&mut self, mut batch: BatchInFlight, log_data: Vec<GroupWrite>) {
         let out = &mut self.turn.out;
+        let node_record = self.node_record.take();
         if !log_data.is_empty() {
+            self.turn.supervision.meetings.on_group_write();
+        }
+        if !log_data.is_empty() || node_record.is_some() {
+            batch.has_node_record = node_record.is_some();
             // `log_writers` records which groups write, so that `pacing` can delay a busy group's proposals while other groups also
             // write to the log.
             self.turn.supervision.log_writers.on_batch(&log_data);
@@ -122,7 +129,7 @@ impl<P, R> Shard<P, R> {
                 shard: self.id,
                 ticket: self.ticket,
                 writes: log_data,
-                node_record: None,
+                node_record,
             });
             return;
         }
@@ -155,6 +162,9 @@ impl<P, R> Shard<P, R> {
                 return;
             };
             self.turn.durable_ticket = batch.ticket;
+            if batch.has_node_record {
+                self.turn.supervision.meetings.on_durable();
+            }
             for (group, number) in batch.writes.drain(..) {
                 self.queue.push(group, Step::Durable(number));
             }
@@ -187,11 +197,13 @@ impl<P, R> Shard<P, R> {
             })
         });
         let writes: Vec<_> = writes.collect();
-        (self.turn.fatal_error.is_none() && !writes.is_empty()).then(|| WriteBatch {
+        let node_record = self.node_record_at_shutdown();
+        let has_data = !writes.is_empty() || node_record.is_some();
+        (self.turn.fatal_error.is_none() && has_data).then(|| WriteBatch {
             shard: self.id,
             ticket: self.ticket + 1,
             writes,
-            node_record: None,
+            node_record,
         })
     }
 }

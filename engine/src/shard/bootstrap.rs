@@ -39,7 +39,10 @@ impl<P, R> Shard<P, R> {
             return;
         }
         membership.record_founders(); // the initial members, by which a repeated call is recognized
-        let description = Description::member(membership, self.turn.config.node);
+        let description = Description {
+            certainty: self.turn.certainty_at_founding(&membership),
+            ..Description::member(membership, self.turn.config.node)
+        };
         // The replica replaces no earlier one, so its term and vote are empty.
         self.create(group, description, HardState::default(), Some(reply));
     }
@@ -75,10 +78,11 @@ impl<P, R> Shard<P, R> {
     pub(super) fn create(
         &mut self,
         group: GroupId,
-        description: Description,
+        mut description: Description,
         hard_state: HardState,
         reply: Option<BootstrapReply>,
     ) {
+        description.rollbacks = self.turn.rollbacks;
         let meta = description.encode();
         let stored = StoredGroup {
             group,

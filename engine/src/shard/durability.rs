@@ -10,6 +10,7 @@
 //!   batch. It adds its write to the batch's `writes`, and the shard notifies it as soon as the batch is durable.
 
 use std::collections::VecDeque;
+use std::num::NonZeroU64;
 
 use super::BatchInFlight;
 use super::replica::Replica;
@@ -20,7 +21,7 @@ use crate::raft::effects::Input;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PolledWrite {
     /// The ticket of the batch that contains the write.
-    ticket: u64,
+    ticket: NonZeroU64,
     /// The number by which the Raft core identifies the write.
     number: u64,
 }
@@ -31,7 +32,7 @@ impl<P, R> Replica<P, R> {
     pub(super) fn poll_write(&mut self, turn: &Turn<P, R>) {
         if let Some(write) = self
             .polled_write
-            .take_if(|write| write.ticket <= turn.durable_ticket)
+            .take_if(|write| write.ticket.get() <= turn.durable_ticket)
         {
             self.step_core(turn, Input::Durable(write.number));
         }
@@ -49,7 +50,7 @@ impl<P, R> Replica<P, R> {
     ) {
         if has_entries && self.polled_write.is_none() {
             self.polled_write = Some(PolledWrite {
-                ticket: batch.ticket,
+                ticket: NonZeroU64::new(batch.ticket).expect("tickets begin at 1"),
                 number,
             });
         } else {
@@ -71,7 +72,7 @@ impl<P, R> Replica<P, R> {
             .take_if(|_| is_in_transition || self.raft.awaits_disk())
         {
             // The write's batch is either in `in_flight`, which is sorted by ticket, or is `newest`.
-            let position = in_flight.partition_point(|batch| batch.ticket < write.ticket);
+            let position = in_flight.partition_point(|batch| batch.ticket < write.ticket.get());
             let batch = in_flight.get_mut(position).unwrap_or(newest);
             batch.writes.push((self.group, write.number));
         }

@@ -91,6 +91,13 @@ pub enum ShardInput<P, R> {
     /// Forces a group that has lost its quorum to continue with only these members. [`Seen`] is the replica's state when
     /// the operator inspected it. The request is refused if that state has changed since.
     Recover(GroupId, BTreeSet<NodeId>, Seen, RecoverReply),
+    /// Ends the doubt of the replicas that wait for the nodes in the set, and replies with their groups. The list selects groups as
+    /// in [`ShardInput::Status`].
+    ContinueWithout(
+        Vec<GroupId>,
+        BTreeSet<NodeId>,
+        Box<dyn FnOnce(Vec<GroupId>) + Send>,
+    ),
     /// Transfers a group's leadership to this voter.
     TransferLeadership(GroupId, NodeId),
     /// Stops this node from asking for leaderships as a preferred leader, until [`ShardInput::LeadAgain`]. A node that gives its
@@ -183,6 +190,7 @@ impl<P, R> ShardInput<P, R> {
             | Self::Adopt(_)
             | Self::Status(..)
             | Self::Survey(..)
+            | Self::ContinueWithout(..)
             | Self::Fence(_) => None,
         }
     }

@@ -48,6 +48,9 @@ impl<P, R> Shard<P, R> {
             ShardInput::Recover(group, survivors, basis, reply) => {
                 self.on_recover(group, survivors, basis, reply);
             }
+            ShardInput::ContinueWithout(groups, absent, reply) => {
+                reply(self.continue_without(&groups, &absent));
+            }
             ShardInput::Applied(applied_indexes) => self.on_applied(applied_indexes),
             ShardInput::Halted(halted) => self.on_halted(halted),
             ShardInput::Unreadable(group, index) => self.step(group, Input::Unreadable(index)),

@@ -61,7 +61,7 @@ impl<P, R> Shard<P, R> {
     /// Creates a replica from its stored state, and adds it to the shard.
     pub(super) fn insert(&mut self, stored: &StoredGroup, loaded: Loaded) {
         let Loaded {
-            description,
+            mut description,
             applied,
             newest,
             is_renewed,
@@ -69,6 +69,7 @@ impl<P, R> Shard<P, R> {
         } = loaded;
         let turn = &mut self.turn;
         let (group, node) = (stored.group, turn.config.node);
+        turn.weigh_evidence(stored, &mut description);
         // Each group has a preferred leader (`first_candidate`), which campaigns before the other replicas.
         let campaigns_first = description.membership.first_candidate(group.0) == Some(node);
         // The core draws the numbers that identify its requests from this seed. The seed includes the node's id, because two replicas
@@ -96,6 +97,8 @@ impl<P, R> Shard<P, R> {
         let needs_snapshot = raft.log().needs_snapshot();
         let mut replica = Replica::new(group, raft, newest);
         replica.is_witness = is_witness;
+        replica.rollbacks = turn.rollbacks;
+        replica.find_guarantors(turn);
         // The restart may have interrupted two activities, which the stored metadata records:
         // - A rejoin after a loss of data. `rejoin_target` is the role and address to request.
         // - An *export*, in which the replica stays stopped until its data has been saved to a file.

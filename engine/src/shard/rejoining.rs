@@ -1,4 +1,4 @@
-//! Brings a replica back into its group after its node's disk was wiped, replaced or rolled back. This process is a **rejoin**.
+//! Brings a replica back into its group after its node's disk was wiped or replaced. This process is a **rejoin**.
 //!
 //! Each data directory has a random id, its **incarnation**, and a group records the incarnation of each member
 //! (`raft/extensions/incarnation.rs`). A wiped node has a new incarnation, which differs from the recorded one. Its replica is then
@@ -10,9 +10,6 @@
 //! 3. The replica is deleted. An empty one takes its place, and asks to join (`start_or_resume_rejoin`).
 //! 4. The leader removes the former incarnation, and adds the new one (`on_join_request`). A future voter with data starts as a learner.
 //! 5. The rejoin ends when the replica has reached its target (`end_rejoin`). The replica then serves again.
-//!
-//! A disk that was rolled back to an older copy keeps its incarnation, but may have lost votes or entries. Its replica is
-//! **quarantined**: it takes no part in Raft (`raft/extensions/quarantine.rs`). It then rejoins in the same way.
 //!
 //! The code uses these names:
 //!
@@ -52,31 +49,16 @@ impl<P, R> Replica<P, R> {
     /// Returns the reason why the replica serves no clients during its rejoin.
     pub(super) fn withdrawal_during_rejoin(&self) -> Withdrawal {
         if self.raft.is_quarantined() {
-            Withdrawal::RolledBack
+            Withdrawal::InDoubt
         } else {
             Withdrawal::Uncounted
         }
     }
 
-    /// Starts a rejoin if the core has detected that the disk was rolled back. The group first removes the quarantined replica.
-    /// The remaining steps are the same as for an uncounted replica.
-    pub(super) fn rejoin_if_rolled_back(&mut self, turn: &mut Turn<P, R>) {
-        if let Some(target) = self.raft.take_rollback() {
-            let cause = Withdrawal::RolledBack.cause();
-            tracing::error!(group = %self.group, "{cause}: it does not vote, and rejoins when the other voters have a quorum");
-            // A rejoin that is already in progress keeps its role and address.
-            let target = self.raft.rejoin_target().cloned().unwrap_or(target);
-            self.start_or_resume_rejoin(turn, target);
-        }
-    }
-
     /// Makes the replica stop serving, and ask to join with the role and address in `target`.
     ///
-    /// The call has two uses:
-    ///
-    /// - It starts a rejoin after the disk was rolled back.
-    /// - It resumes a rejoin when a replica is created or loaded, with the target that the log has stored. A node that
-    ///   restarts as a learner would otherwise never be promoted, and the group would lack a voter.
+    /// The call resumes a rejoin when a replica is created or loaded, with the target that the log has stored. A node that restarts as
+    /// a learner would otherwise never be promoted, and the group would lack a voter.
     ///
     /// The call does nothing if the replica already has this role and address. That happens after a completed rejoin, because the log
     /// keeps the target until the next membership change.
@@ -143,8 +125,9 @@ impl<P, R> Replica<P, R> {
     /// Runs steps 1 and 2 of the rejoin, and starts step 3 (`removal.rs`). `reported_membership` is a peer's membership, which records
     /// another incarnation of this node. With `RejoinPolicy::Manual`, the replica only stops serving.
     fn on_uncounted(&mut self, turn: &mut Turn<P, R>, reported_membership: Membership) {
-        let is_still_serving = self.failure().is_none();
-        if is_still_serving {
+        let is_unreported = self.failure().is_none()
+            || (self.withdrawal() == Some(Withdrawal::InDoubt) && !self.raft.is_quarantined());
+        if is_unreported {
             let remedy = match turn.rejoin_policy {
                 RejoinPolicy::Automatic => "it rejoins when the other voters have a quorum",
                 RejoinPolicy::Manual => "remove this member, and add it again",

@@ -84,6 +84,8 @@ pub(super) struct Replica<P, R> {
     pub(super) leadership_request_tick: u64,
     /// Whether the replica is a witness: a voter without payloads or state.
     pub(super) is_witness: bool,
+    /// The node's [count of rollbacks](crate::meetings::Meetings::rollbacks) that the core knows.
+    pub(super) rollbacks: u32,
     /// Whether the replica has announced that it can serve.
     pub(super) is_ready: bool,
 }
@@ -121,6 +123,7 @@ impl<P, R> Replica<P, R> {
             load: RecentLoad::default(),
             leadership_request_tick: 0,
             is_witness: false,
+            rollbacks: 0,
             is_ready: false,
         }
     }

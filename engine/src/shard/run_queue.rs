@@ -200,8 +200,11 @@ impl<P, R> Shard<P, R> {
             Step::Read(waiter) => out
                 .reads
                 .push((waiter, Err(ReadError::UnknownGroup(group)))),
-            // A peer may be asking about a group that this node has left.
-            Step::Message(envelope) => self.respond_after_leaving(&envelope),
+            // A peer may be asking about a group that this node has left, or never had.
+            Step::Message(envelope) => {
+                self.respond_after_leaving(&envelope);
+                self.respond_without_replica(&envelope);
+            }
             Step::Tick => self.turn.tick_scheduler.remove(group), // stops further ticks
             Step::Visit | Step::Durable(_) => {}                  // no response is expected
         }

@@ -52,6 +52,8 @@ pub struct GroupStatus {
     /// The replica's position as the operator sees it: the index of its membership, and the index and term of its last entry.
     /// A request to recover the group from a loss of quorum must quote this value, and is refused if the position has changed since.
     pub seen: Seen,
+    /// The voters without which the group elects no leader, because one of its replicas is in doubt (`raft/extensions/doubt.rs`).
+    pub awaited: BTreeSet<NodeId>,
     /// The progress of the other members. Empty unless this replica leads.
     pub followers: Vec<FollowerStatus>,
 }
@@ -195,6 +197,7 @@ impl<P, R> Shard<P, R> {
             is_resting: raft.is_quiesced() && !has_shard_failed,
             failure: replica.reported_failure(),
             seen: raft.recovery_basis(),
+            awaited: raft.awaited_voters(),
             followers: followers.collect(),
         }
     }

@@ -16,12 +16,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 
 use super::pacing::LogWriters;
+use crate::meetings::Meetings;
 use crate::traits::{Log, Room};
 use crate::types::GroupId;
 
 /// The state that all shards of a node share with the server.
 #[derive(Debug, Default)]
 pub struct Supervision {
+    /// The node's record of its peers. It is here because all shards of the node need the same instance.
+    pub meetings: Meetings,
     /// Whether the server exports replicas.
     exports_enabled: AtomicBool,
     /// The groups whose local replica waits for its export ([`super::exports`]). Outcasts are not included.

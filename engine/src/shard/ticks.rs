@@ -289,6 +289,7 @@ impl<P, R> Shard<P, R> {
     /// Advances the shard by one tick: fires timers, queues the replicas' ticks, and runs the periodic tasks.
     pub(super) fn on_tick(&mut self) {
         self.notify_of_connected_peers();
+        self.tick_node_record();
         let Self { groups, turn, .. } = self;
         turn.ticks += 1;
         for (timer_tick, group) in turn.tick_scheduler.take_due_timers(turn.ticks) {

@@ -89,6 +89,10 @@ pub(super) struct Turn<P, R> {
     pub rejoin_policy: RejoinPolicy,
     /// For each node whose disk was wiped, the new incarnation (data directory id) that a leader on this shard has accepted.
     pub accepted_incarnations: BTreeMap<NodeId, u64>,
+    /// The node's [count of rollbacks](crate::meetings::Meetings::rollbacks), at the start of the turn.
+    pub rollbacks: u32,
+    /// The tick from which the next warning about each awaited node is due.
+    pub awaited_warnings: BTreeMap<NodeId, u64>,
     /// Whether invariants are checked after each step. Simulators set this.
     pub checks_invariants: bool,
     #[cfg(feature = "scenarios")]
@@ -156,6 +160,8 @@ impl<P, R> Turn<P, R> {
             leader_balance: Arc::default(),
             rejoin_policy: RejoinPolicy::Automatic,
             accepted_incarnations: BTreeMap::new(),
+            rollbacks: 0,
+            awaited_warnings: BTreeMap::new(),
             checks_invariants: false,
             #[cfg(feature = "scenarios")]
             observer: None,

@@ -339,7 +339,7 @@ fn descriptions_come_back_and_nothing_else_is_one() {
         }
     }
     let bytes = Description::member(with(MemberRole::Voter), id(1)).encode();
-    // The version, the standing, and the four flags
+    // The version, the standing, the certainty, and the four flags
     for (at, byte) in [
         (0, 0),
         (0, 1),
@@ -348,8 +348,10 @@ fn descriptions_come_back_and_nothing_else_is_one() {
         (1, 5),
         (2, 2),
         (3, 2),
-        (4, 2),
-        (5, 2),
+        (4, 0),
+        (4, 4),
+        (9, 2),
+        (10, 2),
     ] {
         let mut damaged = bytes.to_vec();
         damaged[at] = byte;

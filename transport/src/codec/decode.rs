@@ -9,7 +9,9 @@ use multiraft_engine::raft::conf_change::ConfChange;
 use multiraft_engine::raft::effects::Snapshot;
 use multiraft_engine::raft::lineage::HistorySummary;
 use multiraft_engine::raft::membership::Membership;
-use multiraft_engine::raft::message::{AppendResponse, JoinRequest, Message, Report, VoteRequest};
+use multiraft_engine::raft::message::{
+    AppendResponse, JoinRequest, Message, Presence, Report, VoteRequest,
+};
 use multiraft_engine::types::{GroupId, Index, NodeId, Term};
 
 use super::fields::{take_bytes, take_flag, u8, u32, u64};
@@ -28,14 +30,6 @@ pub fn decode(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Item, Error> {
     let message = match u8(meta)? {
         kind::PRE_VOTE => Message::PreVote(take_vote(meta)?),
         kind::REQUEST_VOTE => Message::RequestVote(take_vote(meta)?),
-        kind::PRE_VOTE_RESPONSE => Message::PreVoteResponse {
-            granted: take_flag(meta)?,
-        },
-        kind::REQUEST_VOTE_RESPONSE => Message::RequestVoteResponse {
-            granted: take_flag(meta)?,
-            last_index: Index(u64(meta)?),
-            last_term: Term(u64(meta)?),
-        },
         kind::STALE_TERM => Message::StaleTerm,
         kind::APPEND => Message::AppendEntries {
             prev_index: Index(u64(meta)?),
@@ -43,17 +37,8 @@ pub fn decode(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Item, Error> {
             commit: Index(u64(meta)?),
             blocks: take_blocks(meta, blocks)?,
         },
-        kind @ (kind::APPEND_ACCEPTED
-        | kind::APPEND_REJECTED
-        | kind::APPEND_STATE_MISSING
-        | kind::APPEND_NO_SPACE) => {
-            Message::AppendEntriesResponse(take_append_response(kind, meta)?)
-        }
         kind::HEARTBEAT => Message::Heartbeat {
             commit: Index(u64(meta)?),
-            read_round: u64(meta)?,
-        },
-        kind::HEARTBEAT_RESPONSE => Message::HeartbeatResponse {
             read_round: u64(meta)?,
         },
         kind::INSTALL_SNAPSHOT => {
@@ -113,7 +98,7 @@ pub fn decode(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Item, Error> {
     })
 }
 
-/// Decodes the messages that the engine adds to Raft. Fails for an unknown kind.
+/// Decodes the messages that the engine adds to Raft, and passes any other kind on.
 fn take_extension_message(kind: u8, meta: &mut Bytes) -> Result<Message, Error> {
     Ok(match kind {
         kind::LEADERSHIP_REQUEST => Message::LeadershipRequest,
@@ -136,8 +121,53 @@ fn take_extension_message(kind: u8, meta: &mut Bytes) -> Result<Message, Error> 
         kind::COMMIT_NOTICE => Message::CommitNotice(take_report(meta)?),
         kind::HISTORY_REQUEST => Message::HistoryRequest { nonce: u64(meta)? },
         kind::HISTORY_RESPONSE => Message::HistoryResponse(take_report(meta)?),
+        kind::IN_DOUBT => Message::InDoubt {
+            nonce: u64(meta)?,
+            response: Box::new(take_counted_response(u8(meta)?, meta)?),
+        },
+        kind::DOUBT_REQUEST => Message::DoubtRequest {
+            nonce: u64(meta)?,
+            founders: take_flag(meta)?.then(|| u32(meta)).transpose()?,
+        },
+        kind::DOUBT_RESPONSE => Message::DoubtResponse {
+            nonce: u64(meta)?,
+            presence: take_presence(meta)?,
+        },
+        kind => take_counted_response(kind, meta)?,
+    })
+}
+
+/// Decodes a response that [counts for a quorum](Message::counts_for_quorum). Fails for any other kind.
+fn take_counted_response(kind: u8, meta: &mut Bytes) -> Result<Message, Error> {
+    Ok(match kind {
+        kind::PRE_VOTE_RESPONSE => Message::PreVoteResponse {
+            granted: take_flag(meta)?,
+        },
+        kind::REQUEST_VOTE_RESPONSE => Message::RequestVoteResponse {
+            granted: take_flag(meta)?,
+            last_index: Index(u64(meta)?),
+            last_term: Term(u64(meta)?),
+        },
+        kind::APPEND_ACCEPTED
+        | kind::APPEND_REJECTED
+        | kind::APPEND_STATE_MISSING
+        | kind::APPEND_NO_SPACE => {
+            Message::AppendEntriesResponse(take_append_response(kind, meta)?)
+        }
+        kind::HEARTBEAT_RESPONSE => Message::HeartbeatResponse {
+            read_round: u64(meta)?,
+        },
         _ => return Err(Error::Malformed("unknown kind of message")),
     })
+}
+
+fn take_presence(meta: &mut Bytes) -> Result<Presence, Error> {
+    match u8(meta)? {
+        0 => Ok(Presence::Blank),
+        1 => Ok(Presence::Begun),
+        2 => Ok(Presence::OtherFounding),
+        _ => Err(Error::Malformed("unknown presence of a group")),
+    }
 }
 
 fn take_optional_index(meta: &mut Bytes) -> Result<Option<Index>, Error> {

@@ -7,7 +7,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use multiraft_engine::block::Block;
 use multiraft_engine::raft::effects::Refusal;
 use multiraft_engine::raft::membership::Membership;
-use multiraft_engine::raft::message::{AppendResponse, JoinRequest, Message, Report, VoteRequest};
+use multiraft_engine::raft::message::{
+    AppendResponse, JoinRequest, Message, Presence, Report, VoteRequest,
+};
 use multiraft_engine::types::Index;
 
 use super::fields::{put_bytes, put_flag, put_kind, put_numbers, to_u32};
@@ -18,7 +20,11 @@ use super::{Item, kind};
 pub fn encode(item: &Item, meta: &mut BytesMut, blocks: &mut Vec<Bytes>) {
     meta.put_u32_le(item.group.0);
     meta.put_u64_le(item.term.0);
-    match &item.message {
+    put_message(meta, &item.message, blocks);
+}
+
+fn put_message(meta: &mut BytesMut, message: &Message, blocks: &mut Vec<Bytes>) {
+    match message {
         Message::PreVote(request) => put_vote(meta, kind::PRE_VOTE, *request),
         Message::RequestVote(request) => put_vote(meta, kind::REQUEST_VOTE, *request),
         Message::PreVoteResponse { granted } => put_flag(meta, kind::PRE_VOTE_RESPONSE, *granted),
@@ -99,7 +105,30 @@ pub fn encode(item: &Item, meta: &mut BytesMut, blocks: &mut Vec<Bytes>) {
         Message::CommitNotice(report) => put_report(meta, kind::COMMIT_NOTICE, report),
         Message::HistoryRequest { nonce } => put_kind(meta, kind::HISTORY_REQUEST, &[*nonce]),
         Message::HistoryResponse(report) => put_report(meta, kind::HISTORY_RESPONSE, report),
+        Message::InDoubt { nonce, response } => {
+            put_kind(meta, kind::IN_DOUBT, &[*nonce]);
+            put_message(meta, response, blocks);
+        }
+        Message::DoubtRequest { nonce, founders } => put_doubt_request(meta, *nonce, *founders),
+        Message::DoubtResponse { nonce, presence } => put_doubt_response(meta, *nonce, *presence),
     }
+}
+
+fn put_doubt_request(meta: &mut BytesMut, nonce: u64, founders: Option<u32>) {
+    put_kind(meta, kind::DOUBT_REQUEST, &[nonce]);
+    meta.put_u8(founders.is_some().into());
+    if let Some(digest) = founders {
+        meta.put_u32_le(digest);
+    }
+}
+
+fn put_doubt_response(meta: &mut BytesMut, nonce: u64, presence: Presence) {
+    put_kind(meta, kind::DOUBT_RESPONSE, &[nonce]);
+    meta.put_u8(match presence {
+        Presence::Blank => 0,
+        Presence::Begun => 1,
+        Presence::OtherFounding => 2,
+    });
 }
 
 fn put_propose_response(

@@ -35,3 +35,6 @@ pub const BARRIER_RESPONSE: u8 = 32;
 pub const COMMIT_NOTICE: u8 = 33;
 pub const HISTORY_REQUEST: u8 = 34;
 pub const HISTORY_RESPONSE: u8 = 35;
+pub const IN_DOUBT: u8 = 36;
+pub const DOUBT_REQUEST: u8 = 37;
+pub const DOUBT_RESPONSE: u8 = 38;

@@ -46,6 +46,9 @@ impl Lane {
             | Message::CommitNotice(_)
             | Message::HistoryRequest { .. }
             | Message::HistoryResponse(_)
+            | Message::InDoubt { .. }
+            | Message::DoubtRequest { .. }
+            | Message::DoubtResponse { .. }
             | Message::Join(_)
             | Message::JoinRefused(_) => Self::Control,
         }

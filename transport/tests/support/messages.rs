@@ -8,7 +8,7 @@ use multiraft_engine::raft::formats::Announcement;
 use multiraft_engine::raft::lineage::{HistorySummary, Lineage, Mark};
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::raft::message::{
-    AppendResponse, JoinRefusal, JoinRequest, Message, Report, VoteRequest,
+    AppendResponse, JoinRefusal, JoinRequest, Message, Presence, Report, VoteRequest,
 };
 use multiraft_engine::types::{GroupId, Index, Term};
 use multiraft_transport::Error;
@@ -231,6 +231,18 @@ fn extension_messages() -> Vec<Message> {
         Message::CommitNotice(report.clone()),
         Message::HistoryRequest { nonce: 12 },
         Message::HistoryResponse(report),
+        Message::InDoubt {
+            nonce: 12,
+            response: Box::new(Message::PreVoteResponse { granted: true }),
+        },
+        Message::DoubtRequest {
+            nonce: 12,
+            founders: Some(7),
+        },
+        Message::DoubtResponse {
+            nonce: 12,
+            presence: Presence::Begun,
+        },
     ]
 }
 

@@ -15,7 +15,7 @@ use multiraft_engine::events::{GroupEvent, SnapshotEvent};
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::shard::{ApplyTask, ShardInput};
 use multiraft_engine::snapshot::{SnapshotDone, SnapshotSending, SnapshotTask, Travelling};
-use multiraft_engine::state_machine::StateMachine;
+use multiraft_engine::state_machine::{StateMachine, Withdrawal};
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_logdb::sim::SimDisk;
 use rand::rngs::SmallRng;
@@ -396,6 +396,10 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
                 running.leading.insert(group, self.tick);
             }
             GroupEvent::LeaderUpdated { group, .. } => drop(running.leading.remove(&group)),
+            // A crash may tear the log's last write, which is no fault of the machine.
+            GroupEvent::Halted { group, ref error } if *error == Withdrawal::InDoubt.into() => {
+                self.trace(node, format!("is in doubt in group {group}"));
+            }
             GroupEvent::Halted { group, ref error } => {
                 return Err(Replica { node, group }.violation(Rule::NoFailure, error));
             }

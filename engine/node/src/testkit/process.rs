@@ -9,7 +9,7 @@ use multiraft_engine::apply::Applier;
 use multiraft_engine::config::Config;
 use multiraft_engine::description::{Description, Standing};
 use multiraft_engine::raft::effects::Snapshot;
-use multiraft_engine::shard::{Shard, ShardInput, TurnEffects};
+use multiraft_engine::shard::{Shard, ShardInput, Supervision, TurnEffects};
 use multiraft_engine::snapshot::{SnapshotSending, SnapshotStore};
 use multiraft_engine::start::{finish_deletion, load};
 use multiraft_engine::state_machine::StateMachine;
@@ -35,6 +35,8 @@ pub struct Process<M: StateMachine, P, R> {
     pub store: Arc<SnapshotDir>,
     /// The groups of which the node had ceased to be a member before this start.
     pub left: BTreeSet<GroupId>,
+    /// What the shard shares with its host.
+    pub supervision: Arc<Supervision>,
     log: Arc<LogDb>,
     /// Writes the log's queued batches to the disk. In a real node, a thread runs it.
     writer: Writer,
@@ -60,8 +62,11 @@ impl<M: StateMachine, P, R> Process<M, P, R> {
         let (log_notifications, machine) = (Arc::new(Marks::default()), Arc::new(machine));
         log.set_observer(log_notifications.clone());
         let store = SnapshotDir::open(snapshots, config.incarnation)?;
+        let supervision = Arc::<Supervision>::default();
+        (supervision.meetings).load(&log.stored_node(), config.incarnation, seed);
         // The process has only one shard, whose id is 0.
         let mut shard = Shard::new(0, config, log.clone(), machine.keeps_state(), seed);
+        shard.supervise(Arc::clone(&supervision));
         let mut left = BTreeSet::new();
         for stored in log.take_stored_groups() {
             // The description is the group's metadata in the log: its membership, and whether this node has left the group.
@@ -82,6 +87,7 @@ impl<M: StateMachine, P, R> Process<M, P, R> {
             machine,
             store,
             left,
+            supervision,
             log,
             writer,
             log_notifications,

@@ -152,6 +152,9 @@ impl Group {
         term: Term,
         index: Option<Index>,
     ) {
+        if let Some(index) = index {
+            self.on_barrier_in_doubt(nonce, term, index);
+        }
         let (Some(barrier), Some(index)) = (self.lifecycle.barrier_mut(), index) else {
             return;
         };

@@ -192,6 +192,7 @@ impl Group {
             node,
             incarnation,
             term,
+            doubt: None,
         };
         // An append carries no membership, so the rival's is unknown until it sends a summary.
         self.on_rival(sender, Membership::default());

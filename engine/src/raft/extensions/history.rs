@@ -60,7 +60,7 @@ pub(in crate::raft) struct History {
     /// Whether the replica's description in the log ([`Group::description`], which includes the lineage) is out of date.
     pub(in crate::raft) needs_write: bool,
     /// A number that differs at each start of the replica. It identifies the responses to its requests, and seeds its marks.
-    nonce: u64,
+    pub(in crate::raft) nonce: u64,
     /// The term and incarnation of the leader that the replica follows, if that leader is verified. A verified leader that the
     /// replica does not follow yet is in `PendingChecks::verified_leader` instead.
     verified_term_and_incarnation: Option<(Term, u64)>,

@@ -120,7 +120,8 @@ impl Group {
             peer.is_within_lag(commit, PROMOTION_LAG)
                 || (has_both_samples && peer.is_reachable_and_holds(older_last_index))
         };
-        let has_caught_up = leader.peers.get(&from).is_some_and(is_caught_up);
+        let has_caught_up =
+            leader.peers.get(&from).is_some_and(is_caught_up) && !self.is_in_doubt(from);
         let is_preferred_or_offered = self.is_preferred(from) || leader.offered_to == Some(from);
         if !has_caught_up || !is_preferred_or_offered || leader.transferee.is_some() {
             return; // The sender repeats its request.

@@ -1,7 +1,7 @@
 //! A quarantined replica: one that may have lost votes or acknowledged entries.
 //!
-//! A replica is quarantined when an operator has discarded its records from a corrupt log, or when its disk was rolled back to an
-//! earlier copy. Its peers still take it for the same member, so the replica must exclude itself. It does not vote, campaign or
+//! A replica is quarantined when an operator has discarded its records from a corrupt log.
+//! Its peers still take it for the same member, so the replica must exclude itself. It does not vote, campaign or
 //! acknowledge entries. It does not respond to heartbeats either, because it may have forgotten a newer term.
 //!
 //! A snapshot from the leader would not make the replica safe again:
@@ -25,13 +25,10 @@
 //! of a member that has the removal in its log. That member has all earlier committed entries too. It also votes only once per
 //! term, so the replica's forgotten vote cannot give a term two leaders.
 
-use rand::RngExt;
-
 use super::barrier::Barrier;
 use super::removal::{PeerLog, RemovalNotices};
 use crate::raft::Group;
 use crate::raft::conf_change::{Change, ConfChange, Transition};
-use crate::raft::membership::{Member, Membership};
 use crate::raft::message::{Message, Scope, Sender};
 use crate::types::{Index, NodeId, Term};
 
@@ -55,38 +52,9 @@ pub(in crate::raft) struct Quarantine {
     highest_barrier_index: Index,
     /// The number of rounds so far. The first round begins when the replica has its barrier.
     rounds: u32,
-    /// The role and address with which a rolled-back replica will rejoin. [`Group::take_rollback`] passes them to the node.
-    rejoin_as: Option<Member>,
 }
 
 impl Group {
-    /// Quarantines the replica because its disk was rolled back: the leader has proved that acknowledged entries are missing.
-    ///
-    /// `reported` is the leader's membership.
-    pub(in crate::raft) fn on_rollback(&mut self, reported: &Membership) {
-        self.become_follower(self.term(), None);
-        // During a joint configuration, this node may be listed only among the outgoing members.
-        let outgoing = reported.joint.iter().flat_map(|joint| &joint.outgoing);
-        let mut members = reported.members.iter().chain(outgoing);
-        let member = members.find(|(id, _)| **id == self.node);
-        let quarantine = Quarantine {
-            rejoin_as: member.map(|(_, member)| member.clone()),
-            ..Quarantine::default()
-        };
-        // The barrier's term and index are not known yet. The nonce identifies the responses to this replica's requests.
-        let nonce = self.rng.random();
-        let barrier = Barrier::new(nonce, /* position */ None);
-        self.lifecycle.await_membership(barrier, Some(quarantine)); // The quarantine begins here.
-        // The replica's own membership may be outdated, so its requests also go to the members that the leader has reported.
-        self.add_contacts(reported.configuration().all());
-        self.learn_addresses(reported);
-    }
-
-    /// Returns the role and address with which a rolled-back replica must rejoin. Only the first call after the rollback gets them.
-    pub(crate) fn take_rollback(&mut self) -> Option<Member> {
-        self.lifecycle.quarantine_mut()?.rejoin_as.take()
-    }
-
     /// Whether a removal notice from a peer with this applied index may be outdated.
     ///
     /// A notice counts only if the barrier is known, and the sender has applied the log up to it. That rule prevents this:

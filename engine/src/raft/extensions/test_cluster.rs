@@ -1,4 +1,4 @@
-//! An in-memory cluster of three Raft replicas, for the unit tests of the extensions `history`, `conflict` and `barrier`.
+//! An in-memory cluster of three Raft replicas, for the unit tests of the extensions `history`, `conflict`, `barrier` and `doubt`.
 //!
 //! A group that is restored from old disks, or bootstrapped twice, can have two logs with different entries at the same index and
 //! term. The extensions detect such different *histories*, and use these terms:
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use super::incarnation::Identity;
 use super::lineage::{Lineage, Mark};
 use crate::block::{Block, EntryKind};
-use crate::description::Description;
+use crate::description::{Certainty, Description};
 use crate::raft::effects::Input;
 use crate::raft::membership::{Member, MemberRole, Membership};
 use crate::raft::message::{Envelope, Message};
@@ -37,6 +37,7 @@ pub struct Disk {
     pub stored: StoredGroup,
     pub membership: Membership,
     pub lineage: Lineage,
+    pub certainty: Certainty,
     /// The first index that the latest truncation of the log has removed.
     pub truncated_from: Option<Index>,
 }
@@ -62,6 +63,7 @@ impl Disk {
             stored,
             membership,
             lineage: Lineage::default(),
+            certainty: Certainty::Sure,
             truncated_from: None,
         };
         disk.in_term(1)
@@ -174,6 +176,7 @@ impl Cluster {
         };
         let description = Description {
             lineage: disk.lineage.clone(),
+            certainty: disk.certainty,
             ..Description::member(disk.membership.clone(), id(node))
         };
         let (stored, limits) = (&disk.stored, self.limits);
@@ -196,6 +199,7 @@ impl Cluster {
         let (replica, mut disk) = self.nodes.remove(&id(node)).expect("it runs");
         let description = replica.description();
         (disk.membership, disk.lineage) = (description.membership, description.lineage);
+        disk.certainty = description.certainty;
         for (peer, _) in self.nodes.values_mut() {
             peer.step(Input::PeerDown(id(node)));
         }

@@ -18,6 +18,7 @@ use rand::{RngExt, SeedableRng};
 
 use crate::description::{Description, Standing};
 use crate::raft::extensions::barrier::Barrier;
+use crate::raft::extensions::doubt::Doubt;
 use crate::raft::extensions::formats::NodeFormat;
 use crate::raft::extensions::history::History;
 use crate::raft::extensions::incarnation::Identity;
@@ -65,6 +66,7 @@ impl Group {
             membership,
             lineage,
             barrier: stored_barrier,
+            certainty,
             ..
         } = description;
         let history = History::restore(lineage, &membership, seed, own.incarnation);
@@ -98,6 +100,7 @@ impl Group {
             log.mark_state_lost();
         }
         let is_new_initial_member = lifecycle.is_member() && log.last() == Index::ZERO;
+        let doubt = Doubt::new(certainty, history.nonce).filter(|_| lifecycle.is_member());
         let mut group = Self {
             id: stored.group,
             node: own.node,
@@ -142,6 +145,7 @@ impl Group {
             forwarded_bytes: 0,
             effects: None,
             lifecycle,
+            doubt,
             history,
             quiescence: Quiescence::default(),
             format: NodeFormat {
@@ -158,6 +162,7 @@ impl Group {
         if is_preferred_leader && hard_state.term > Term::ZERO {
             group.shorten_first_election_timeout();
         }
+        group.ask_voters();
         group
     }
 
@@ -171,6 +176,8 @@ impl Group {
             barrier: self.barrier_to_store(),
             rejoin_target: self.rejoin_target().cloned(),
             is_exporting: self.membership_after_export().is_some(),
+            certainty: self.certainty(),
+            rollbacks: 0, // the shard knows this number
         }
     }
 

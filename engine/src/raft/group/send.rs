@@ -11,6 +11,10 @@ impl Group {
     }
 
     pub(in crate::raft) fn envelope(&self, to: NodeId, term: Term, message: Message) -> Envelope {
+        let message = match &self.doubt {
+            Some(doubt) => doubt.mark(message),
+            None => message,
+        };
         Envelope {
             group: self.id,
             from: self.node,

@@ -93,8 +93,10 @@ impl Group {
     ///
     /// 1. An earlier leader has committed the change, and the voters that it removes have deleted their replicas.
     /// 2. This leader still needs those voters for a quorum. It waits for them forever, and its heartbeats prevent an election.
+    ///
+    /// It also applies while a member seems to be in doubt. The evidence may be a delayed response, which the next leader does not get.
     fn needs_quorum_check(&self) -> bool {
-        self.limits.check_quorum || self.pending_configuration().is_some()
+        self.limits.check_quorum || self.pending_configuration().is_some() || self.leads_in_doubt()
     }
 
     /// Returns whether a quorum has responded since the last check, and starts the next period (thesis §6.2).
@@ -108,7 +110,7 @@ impl Group {
     fn check_quorum_active(&mut self) -> bool {
         let pending = self.pending_configuration();
         let is_losing_vote = |id| pending.as_ref().is_some_and(|(_, next)| !next.votes(id));
-        let Role::Leader(leader) = &mut self.role else {
+        let Role::Leader(leader) = &self.role else {
             return false;
         };
         let node = self.node;
@@ -117,9 +119,11 @@ impl Group {
             let counted = peer.filter(|peer| !(peer.has_declined_snapshot && is_losing_vote(id)));
             id == node || counted.is_some_and(|peer| peer.recent_active)
         };
-        let has_quorum = self.configuration.has_quorum_of(is_active);
-        for (_, peer) in &mut leader.peers {
-            peer.recent_active = false;
+        let has_quorum = self.has_quorum_despite_doubts(is_active);
+        if let Role::Leader(leader) = &mut self.role {
+            for (_, peer) in &mut leader.peers {
+                peer.recent_active = false;
+            }
         }
         has_quorum
     }

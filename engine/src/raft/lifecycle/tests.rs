@@ -1,6 +1,6 @@
 use super::{Deletion, Leads, Phase, Votes};
 
-const ALL: [Phase; 14] = [
+const ALL: [Phase; 15] = [
     Phase::Left,
     Phase::Deleting,
     Phase::Exporting,
@@ -13,6 +13,7 @@ const ALL: [Phase; 14] = [
     Phase::Refilling,
     Phase::InConflict,
     Phase::Unverified,
+    Phase::InDoubt,
     Phase::AwaitingRole,
     Phase::Member,
 ];

@@ -132,13 +132,8 @@ impl RaftLog {
         {
             self.apply_batches.pop_front();
         }
-        while self
-            .conf_changes
-            .front()
-            .is_some_and(|(change_index, _)| *change_index <= index)
-        {
-            self.conf_changes.pop_front();
-        }
+        self.conf_changes
+            .retain(|(changed_at, _)| *changed_at > index);
         self.trim_cache();
     }
 

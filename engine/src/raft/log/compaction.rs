@@ -28,7 +28,7 @@ impl RaftLog {
         self.unwritten.clear();
         self.truncate_from = None;
         self.compact_to = None;
-        self.restart_after = Some(self.compacted);
+        self.restart_after = Some(Box::new(self.compacted));
         self.restoring_snapshot = Some(index);
         self.is_state_lost = false;
         self.is_halted = false;

@@ -88,7 +88,7 @@ impl RaftLog {
     /// Returns the index of the last known unapplied configuration change, or zero.
     pub fn last_conf_change(&self) -> Index {
         self.conf_changes
-            .back()
+            .last()
             .map_or(Index::ZERO, |(index, _)| *index)
     }
 }

@@ -83,6 +83,16 @@ impl Membership {
         self.founders.digests = Some(Digests::of(&self.members));
     }
 
+    /// Returns the checksum of the founders' ids and roles, if they are known.
+    pub(in crate::raft) fn founders_digest(&self) -> Option<u32> {
+        self.founders.digests.map(|digests| digests.roles)
+    }
+
+    /// Whether the present members are the founders, in their first roles.
+    pub(in crate::raft) fn has_only_founders(&self) -> bool {
+        self.joint.is_none() && self.founders_digest() == Some(Digests::of(&self.members).roles)
+    }
+
     /// Copies the founders from another membership of this group, if that membership knows them.
     pub(in crate::raft) fn keep_founders_of(&mut self, other: &Self) {
         let own = self.founders.digests;

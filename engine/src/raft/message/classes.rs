@@ -35,6 +35,7 @@ impl Message {
             | Self::StaleTerm
             | Self::AppendEntriesResponse(_)
             | Self::HeartbeatResponse { .. }
+            | Self::InDoubt { .. }
             | Self::TimeoutNow => Scope::Term,
             Self::TransferLeadership { .. }
             | Self::LeadershipRequest
@@ -54,6 +55,8 @@ impl Message {
             | Self::CommitNotice(_)
             | Self::HistoryResponse(_)
             | Self::Join(_)
+            | Self::DoubtRequest { .. }
+            | Self::DoubtResponse { .. }
             | Self::JoinRefused(_) => Scope::AnyTerm,
         }
     }
@@ -109,6 +112,9 @@ impl Message {
             | Self::ReadIndex { .. }
             | Self::ReadIndexResponse { .. }
             | Self::MembershipRequest
+            | Self::DoubtRequest { .. }
+            | Self::DoubtResponse { .. }
+            | Self::InDoubt { .. }
             | Self::JoinRefused(_) => 0,
         }
     }
@@ -123,6 +129,7 @@ impl Message {
             | Self::AppendEntriesResponse(_)
             | Self::HeartbeatResponse { .. }
             | Self::ProposeResponse { .. }
+            | Self::InDoubt { .. }
             | Self::ReadIndexResponse { .. } => true,
             Self::PreVote(_)
             | Self::RequestVote(_)
@@ -147,8 +154,37 @@ impl Message {
             | Self::CommitNotice(_)
             | Self::HistoryResponse(_)
             | Self::Join(_)
+            | Self::DoubtRequest { .. }
+            | Self::DoubtResponse { .. }
             | Self::JoinRefused(_) => false,
         }
+    }
+
+    /// Whether the message is a response that its receiver counts for an election, a commit or a read.
+    pub fn counts_for_quorum(&self) -> bool {
+        matches!(
+            self,
+            Self::PreVoteResponse { .. }
+                | Self::RequestVoteResponse { .. }
+                | Self::AppendEntriesResponse(_)
+                | Self::HeartbeatResponse { .. }
+        )
+    }
+
+    /// Returns the nonce of a [`Message::InDoubt`].
+    pub fn doubt(&self) -> Option<u64> {
+        let Self::InDoubt { nonce, .. } = self else {
+            return None;
+        };
+        Some(*nonce)
+    }
+
+    /// Returns the response in a [`Message::InDoubt`], or any other message itself.
+    pub fn without_doubt(&self) -> &Self {
+        let Self::InDoubt { response, .. } = self else {
+            return self;
+        };
+        response
     }
 
     /// Whether the message would put a malformed address into the membership, where each replica would keep it.

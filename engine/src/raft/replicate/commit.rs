@@ -46,6 +46,13 @@ impl Group {
         } else {
             return false;
         };
+        // A recovery's survivors all hold the entry. In any other quorum, the members in doubt may not count.
+        let has_doubts = recovery_limit.is_none() && self.leads_in_doubt();
+        let commit_limit = if has_doubts {
+            commit_limit.min(self.commit_limit_of_doubts(&matched))
+        } else {
+            commit_limit
+        };
         // The term is checked at `replicated`, even if `commit_limit` is lower. Once a quorum holds an entry of this term, no earlier
         // entry can be overwritten.
         let is_current_term = self.log.term(replicated) == Some(self.hard_state.term);
@@ -64,6 +71,9 @@ impl Group {
             }
         }
         self.advance_reads(); // reads wait for the first commit of the term
+        if has_doubts {
+            self.maybe_commit(); // the commit of a barrier makes its holder count for the later entries
+        }
         true
     }
 
@@ -95,10 +105,12 @@ impl Group {
 
     /// Returns the upper bound for the commit index while a configuration change is pending.
     ///
-    /// Two rules set the bound:
+    /// Three rules set the bound:
     ///
     /// - After a restart, any unapplied entry may be a change. Nothing commits until those entries have been scanned for changes.
     /// - The change itself commits only when a voter that may lead afterwards holds it (`has_electable_voter_after`).
+    /// - The entries after a change that takes a vote away also need a quorum of the remaining voters. Only one of those might hold
+    ///   them otherwise, and all voters together would lose them if that one [forgot](crate::raft::extensions::doubt).
     fn pending_change_commit_limit(&self, matched: &impl Fn(NodeId) -> Index) -> Index {
         let end = self.log.last();
         if self.log.has_unscanned_entries() {
@@ -110,7 +122,11 @@ impl Group {
         if !self.has_electable_voter_after(index, &next, matched) {
             return index.prev();
         }
-        end
+        let mut voters = self.configuration.halves().into_iter().flatten();
+        if voters.all(|&id| next.votes(id)) {
+            return end;
+        }
+        joint_index(next.halves(), matched).map_or(end, |held| held.max(index))
     }
 
     /// Whether the change at `index` has reached a voter that may lead in the resulting configuration, `next`. The result is also true

@@ -20,6 +20,7 @@ impl<P, R> Replica<P, R> {
     pub(in crate::shard) fn encoded_description(&self) -> Bytes {
         let description = Description {
             is_witness: self.is_witness, // this copy can lag behind the core's until `update_witness_flag`
+            rollbacks: self.rollbacks,
             ..self.raft.description()
         };
         description.encode()

@@ -29,6 +29,7 @@ impl<P, R> Shard<P, R> {
             self.fail_waiting_proposals(apply_state);
         } else {
             replica.attach(turn, apply_state);
+            replica.follow_rollbacks(turn);
         }
         self.groups.insert(group, replica);
         for input in queued_inputs {

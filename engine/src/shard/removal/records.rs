@@ -20,6 +20,8 @@ impl<P, R> Shard<P, R> {
         let membership = description.membership;
         let record = (stored.hard_state, membership.clone().into());
         self.left_groups.insert(stored.group, record);
+        let meetings = &self.turn.supervision.meetings;
+        meetings.add_group(stored.group, /* is_past_founding */ true);
         if let Some(target) = description.rejoin_target {
             self.rejoin(stored.group, Rejoin::resumed(target), membership);
         }

@@ -36,7 +36,6 @@ impl<P, R> Replica<P, R> {
         self.load.add(turn.ticks, 1); // measures the group's load, for balancing between shards
         self.release_held_proposals(turn); // proposals may have been delayed, so that this group does not slow down the others
         self.start_reads(turn);
-        self.rejoin_if_rolled_back(turn); // if the disk was replaced by an older copy, the replica leaves its group and joins again
         let mut effects = self.take_core_effects(turn);
         #[cfg(feature = "scenarios")]
         turn.observe(|observer| observer.on_effects(&self.raft, &effects));
@@ -143,7 +142,7 @@ impl<P, R> Replica<P, R> {
         if let Some(membership) = effects.left.take() {
             self.on_removed_from_group(turn, *membership);
         }
-        // A replica whose disk was wiped or replaced by an older copy must join its group again.
+        // A replica whose disk was wiped must join its group again.
         self.advance_rejoin(turn);
         // A replica stops serving if its log has diverged from a peer's. The call also handles a request to leave the group that waits
         // for an *export*: a backup of the replica's data, which is written if the group may lack some of that data.
@@ -153,6 +152,10 @@ impl<P, R> Replica<P, R> {
         self.respond_to_join_callers(turn, effects.join_refused.take());
         if let Some(index) = effects.unreadable.take() {
             self.on_unreadable(turn, index);
+        }
+        self.withdraw_if_in_doubt(turn);
+        for node in effects.awaited.drain(..) {
+            turn.log_awaited(self.group, node);
         }
         self.maybe_serve_again(turn); // a replica that has stopped serving clients resumes once it is repaired
         self.maybe_save(turn); // saves a snapshot, for example because a peer needs one

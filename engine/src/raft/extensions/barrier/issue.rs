@@ -63,6 +63,9 @@ impl Group {
     /// 2. The other two commit that change and further entries.
     /// 3. This replica returns, and issues a barrier that precedes those entries.
     fn issue_barrier_without_quorum(&mut self, to: NodeId, nonce: u64) -> bool {
+        if self.doubt.is_some() {
+            return false;
+        }
         // This replica must be sure that it has lost no entries. A member that was wiped and bootstrapped again has the initial
         // membership, at index 0, and may have received the first entries again. The only proof is therefore a later membership that
         // records the id of this node's current data directory (its incarnation).

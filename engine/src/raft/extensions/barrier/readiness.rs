@@ -38,6 +38,9 @@ impl Group {
         let Role::Leader(leader) = &self.role else {
             return false;
         };
+        if self.is_in_doubt(voter) {
+            return false; // It confirms no read, and so no barrier.
+        }
         // Test scenarios can add voters that skip the joining protocol.
         #[cfg(feature = "scenarios")]
         if self.has_blank_voters {

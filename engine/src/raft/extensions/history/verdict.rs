@@ -28,6 +28,7 @@ use std::sync::Arc;
 
 use super::export::Export;
 use super::{Deferred, VerifiedLeader, is_from_candidate, is_from_leader};
+use crate::description::Certainty;
 use crate::raft::Group;
 use crate::raft::extensions::lineage::{Evidence, HistorySummary, Relation};
 use crate::raft::extensions::recovery::recovery_count;
@@ -156,10 +157,11 @@ impl Group {
         deferred: Vec<Deferred>,
     ) {
         self.remove_rival(sender.node);
-        // `on_rollback` quarantines a replica whose disk was rolled back to an earlier copy.
         if self.lacks_acknowledged_entry(sender.term, &theirs) {
-            self.history.needs_write = true; // The next write to the log stores the quarantine.
-            return self.on_rollback(reported);
+            if self.certainty() != Certainty::InDoubt {
+                tracing::error!(group = %self.id, leader = %sender.node, "this replica lacks an entry that it has acknowledged, so its node runs on an earlier copy of its data directory: the replica is in doubt until it has caught up");
+            }
+            self.on_rollback();
         }
         if self.must_export_before_accepting(own, &theirs) {
             self.history.export = Export::Needed;

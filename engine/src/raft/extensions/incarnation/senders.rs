@@ -74,6 +74,8 @@ impl Group {
             | Message::HistoryRequest { .. }
             | Message::HistoryResponse(_)
             | Message::BarrierResponse { .. }
+            | Message::DoubtRequest { .. }
+            | Message::DoubtResponse { .. }
             | Message::Join(_)
             | Message::JoinRefused(_) => true,
             // A candidate with a newer configuration has the more recent record of the incarnations.
@@ -86,6 +88,7 @@ impl Group {
             | Message::AppendEntriesResponse(_)
             | Message::HeartbeatResponse { .. }
             | Message::TransferLeadership { .. }
+            | Message::InDoubt { .. }
             | Message::StaleTerm
             | Message::LeadershipRequest
             | Message::LeadershipOffer
@@ -99,6 +102,7 @@ impl Group {
         let is_periodic = matches!(
             message,
             Message::MembershipRequest
+                | Message::DoubtRequest { .. }
                 | Message::WakeUp
                 | Message::Heartbeat { .. }
                 | Message::Quiesce { .. }

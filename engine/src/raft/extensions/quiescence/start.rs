@@ -124,7 +124,7 @@ impl Group {
         } else if may_lack_committed_entries {
             let own_commit = self.log.commit();
             self.acknowledge_up_to(from, own_commit);
-        } else if is_leader_unconfirmed || is_stale {
+        } else if is_leader_unconfirmed || is_stale || self.doubt.is_some() {
             self.send(from, Message::WakeUp);
         } else {
             // The follower takes the longer of the leader's period and its own, so that the leader wakes first.

@@ -1,0 +1,208 @@
+//! The questions of a replica in doubt to the other voters. Their responses serve two ends.
+//!
+//! # A term that the replica has not led
+//!
+//! The replica campaigns only when each other voter has told its term. Otherwise:
+//!
+//! 1. The replica leads term 5, and then forgets that term.
+//! 2. It campaigns in term 5 again. The voters repeat their votes, or a delayed copy of each arrives.
+//! 3. It writes other entries under the same indexes and the same term.
+//!
+//! # A new group
+//!
+//! A blank replica cannot tell a new group from one that its node has forgotten. It is sure once each other initial voter has cleared it:
+//!
+//! | The voter's response | Clears the replica |
+//! |---|---|
+//! | It has no replica, or a blank one. | Always |
+//! | The group has begun with the same initial members. | If the voter is a [guarantor](Group::set_guarantors) |
+//! | None within an election timeout | If the voter is a guarantor |
+//! | It knows the group with other initial members, or has left it. | Never, and the replica does not campaign. |
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Doubt;
+use crate::raft::message::{Message, Presence};
+use crate::raft::{Group, Role};
+use crate::types::{Index, NodeId, Term};
+
+/// The number of election timeouts after which a replica reports the voters that it waits for.
+const PATIENCE_TIMEOUTS: u32 = 3;
+
+/// The state of the questions.
+#[derive(Debug, Default)]
+pub(super) struct Inquiry {
+    /// The first response of each voter.
+    responses: BTreeMap<NodeId, Presence>,
+    guarantors: BTreeSet<NodeId>,
+    /// Ticks since the doubt began, or since the replica's start.
+    ticks: u32,
+}
+
+impl Doubt {
+    /// Whether the replica is blank, and a voter has reported that its group exists already.
+    fn knows_other_founding(&self) -> bool {
+        let mut responses = self.inquiry.responses.values();
+        self.is_founding && responses.any(|it| *it == Presence::OtherFounding)
+    }
+}
+
+impl Group {
+    /// Names the peers that lacked this group when this node [met](crate::meetings) them. The node has forgotten nothing since, so it
+    /// cannot have shared the group with them before.
+    pub(crate) fn set_guarantors(&mut self, guarantors: BTreeSet<NodeId>) {
+        if let Some(doubt) = &mut self.doubt {
+            doubt.inquiry.guarantors = guarantors;
+        }
+    }
+
+    /// Returns the other voters that have not responded to a replica in doubt.
+    fn silent_voters(&self) -> BTreeSet<NodeId> {
+        let Some(doubt) = &self.doubt else {
+            return BTreeSet::new();
+        };
+        let mut voters = self.all_voters();
+        voters.retain(|id| *id != self.node && !doubt.inquiry.responses.contains_key(id));
+        voters
+    }
+
+    /// Asks each voter that has not responded.
+    pub(in crate::raft) fn ask_voters(&mut self) {
+        let Some(doubt) = &self.doubt else {
+            return;
+        };
+        let (nonce, founders) = (doubt.nonce, self.membership.founders_digest());
+        for voter in self.silent_voters() {
+            self.send(voter, Message::DoubtRequest { nonce, founders });
+        }
+    }
+
+    /// Repeats the questions at growing intervals, up to an election timeout.
+    pub(in crate::raft) fn tick_inquiry(&mut self) {
+        let Some(doubt) = &mut self.doubt else {
+            return;
+        };
+        doubt.inquiry.ticks = doubt.inquiry.ticks.saturating_add(1);
+        let (ticks, timeout) = (doubt.inquiry.ticks, self.limits.election_ticks);
+        let is_due = (ticks < timeout && ticks.is_power_of_two()) || ticks.is_multiple_of(timeout);
+        if is_due && (doubt.is_founding || self.leader.is_none()) {
+            self.ask_voters();
+        }
+        self.end_doubt_of_new_group();
+        if ticks.is_multiple_of(timeout) && ticks / timeout >= PATIENCE_TIMEOUTS {
+            let awaited = self.awaited_voters();
+            self.effects().awaited.extend(awaited);
+        }
+    }
+
+    /// Tells a peer in doubt this replica's term, and how far the group has come here. `term` is the peer's.
+    pub(in crate::raft) fn on_doubt_request(
+        &mut self,
+        from: NodeId,
+        term: Term,
+        nonce: u64,
+        founders: Option<u32>,
+    ) {
+        let hides_term = self.hides_term_from(from, term);
+        // A membership without its founders comes from stored data that has no such record.
+        let own_founders = self.membership.founders_digest();
+        let has_other_founders = own_founders.is_some() && own_founders != founders;
+        let presence = if hides_term || has_other_founders {
+            Presence::OtherFounding
+        } else if self.must_join() || (self.term(), self.log.last()) != (Term::ZERO, Index::ZERO) {
+            Presence::Begun
+        } else {
+            Presence::Blank
+        };
+        let told_term = if hides_term { Term::ZERO } else { self.term() };
+        self.send_in_term(from, told_term, Message::DoubtResponse { nonce, presence });
+    }
+
+    /// Records a voter's response, and enters its term.
+    pub(in crate::raft) fn on_doubt_response(
+        &mut self,
+        from: NodeId,
+        term: Term,
+        nonce: u64,
+        presence: Presence,
+    ) {
+        let is_awaited = self.doubt.as_ref().is_some_and(|it| it.nonce == nonce)
+            && self.silent_voters().contains(&from);
+        if !is_awaited || self.is_recovery_candidate() {
+            return;
+        }
+        if term > self.term() && !self.follow_term(term, None) {
+            return;
+        }
+        if let Some(doubt) = &mut self.doubt {
+            doubt.inquiry.responses.insert(from, presence);
+            if doubt.is_founding && presence == Presence::OtherFounding {
+                tracing::warn!(group = %self.id, node = %from, "this node does not found the group, because that node knows it with other initial members or has left it: join the group instead");
+            }
+        }
+        self.end_doubt_of_new_group();
+    }
+
+    /// Ends the doubt of a blank replica that each other voter has cleared.
+    fn end_doubt_of_new_group(&mut self) {
+        let Some(doubt) = self.doubt.as_ref().filter(|doubt| doubt.is_founding) else {
+            return;
+        };
+        let inquiry = &doubt.inquiry;
+        let has_waited = inquiry.ticks >= self.limits.election_ticks;
+        let has_cleared = |id: &NodeId| match inquiry.responses.get(id) {
+            _ if *id == self.node => true,
+            Some(Presence::Blank) => true,
+            Some(Presence::Begun) => inquiry.guarantors.contains(id),
+            None => inquiry.guarantors.contains(id) && has_waited,
+            Some(Presence::OtherFounding) => false,
+        };
+        // Only the initial voters can clear a replica. One that has applied a change of the members waits for its barrier.
+        if self.configuration.voters.iter().all(has_cleared) && self.membership.has_only_founders()
+        {
+            self.end_doubt();
+        }
+    }
+
+    /// Whether the responses so far allow a campaign. That always holds for a sure replica.
+    pub(in crate::raft) fn inquiry_allows_campaign(&self) -> bool {
+        (self.doubt.as_ref())
+            .is_none_or(|doubt| !doubt.knows_other_founding() && self.silent_voters().is_empty())
+    }
+
+    /// Whether an operator may end this replica's doubt, because the group has no leader while the `absent` nodes stay away.
+    ///
+    /// Each other voter must have responded, so the order accepts only the loss of what the absent voters alone hold.
+    pub fn can_continue_without(&self, absent: &BTreeSet<NodeId>) -> bool {
+        self.doubt.as_ref().is_some_and(|doubt| {
+            doubt.inquiry.ticks >= self.limits.election_ticks
+                && self.leader.is_none()
+                && !self.is_stopped()
+                && !doubt.knows_other_founding()
+                && !absent.contains(&self.node)
+                && !self.all_voters().is_disjoint(absent)
+                && self.silent_voters().is_subset(absent)
+        })
+    }
+
+    /// Ends the doubt on an operator's order, if [`Self::can_continue_without`] allows that.
+    pub(in crate::raft) fn on_continue_without(&mut self, absent: &BTreeSet<NodeId>) {
+        if self.can_continue_without(absent) {
+            tracing::warn!(group = %self.id, ?absent, "an operator has ended this replica's doubt: writes that only those nodes still hold are lost");
+            self.end_doubt();
+        }
+    }
+
+    /// Returns the voters without which a doubt keeps this replica's group from electing a leader, as far as the replica knows.
+    pub fn awaited_voters(&self) -> BTreeSet<NodeId> {
+        match &self.role {
+            _ if self.leader.is_some() || !self.campaigns_in_doubt() => BTreeSet::new(),
+            Role::PreCandidate(candidate) | Role::Candidate(candidate) => {
+                let mut voters = self.all_voters();
+                voters.retain(|id| *id != self.node && !candidate.votes.contains_key(id));
+                voters
+            }
+            Role::Follower | Role::Leader(_) => self.silent_voters(),
+        }
+    }
+}
