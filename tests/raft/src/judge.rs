@@ -11,6 +11,7 @@ mod barriers;
 mod clients;
 mod commits;
 mod configuration;
+mod doubt;
 mod electable;
 mod elections;
 mod encounters;
@@ -156,6 +157,7 @@ impl Judge {
                 self.check_former_lease(node, "commits", now)?;
             }
             self.check_commit(node, old, new)?;
+            self.check_certainty(node, old, new)?;
             self.check_membership(node, raft, old, new)?;
             self.check_history(node, raft, old, new)?;
         }
@@ -256,8 +258,8 @@ impl Judge {
             self.count_waiting_change(memory, raft.log().has_unscanned_entries());
         }
         let has_rivals = raft.has_rivals() && !self.has_recovery();
-        if has_rivals || (raft.is_quarantined() && disk.standing != Standing::Quarantined) {
-            return Rule::OneHistory.broken(format!("n{node} reports a conflict or a rollback"));
+        if has_rivals {
+            return Rule::OneHistory.broken(format!("n{node} reports a conflict"));
         }
         if process.writes == 0 {
             Self::check_stored(node, memory, disk)?;
@@ -382,7 +384,7 @@ impl Judge {
     pub fn on_amnesia(&mut self, node: Node, step: u64) {
         let latest = self.configuration();
         let record = &mut self.records[node];
-        record.promise = Promise::NONE;
+        (record.promise, record.has_forgotten) = (Promise::NONE, false);
         record.forgot_in = step;
         record.counted_from = if latest.all().contains(node) {
             Index(u64::MAX)

@@ -14,6 +14,7 @@
 //! All nodes read one exact clock. A node's ticks may be late or missing, but are at least one period apart.
 
 mod clients;
+mod going_back;
 mod healing;
 mod log;
 mod losses;
@@ -34,7 +35,7 @@ use std::sync::Arc;
 
 use multiraft_engine::raft::RoleName;
 use multiraft_engine::shard::ShardInput;
-use multiraft_engine::traits::Room;
+use multiraft_engine::traits::{NoteKind, Room};
 
 use self::clients::Calls;
 pub use self::network::Letter;
@@ -71,7 +72,7 @@ pub struct World {
 }
 
 impl World {
-    /// All nodes run, the founders have stored the group, and nothing else has happened.
+    /// All nodes run, the founders have stored the group and know that it is new, and nothing else has happened.
     pub fn new(setup: Setup) -> Verdict<Self> {
         let replicas = (0..=setup.nodes).map(|node| Replica::new(&setup, node));
         let mut world = Self {
@@ -92,6 +93,9 @@ impl World {
         }
         for node in setup.founders().iter() {
             world.bootstrap(node)?;
+        }
+        if !setup.has(Flag::OpenFounding) {
+            world.drain()?;
         }
         Ok(world)
     }
@@ -139,6 +143,10 @@ impl World {
             Act::ReplaceDisk => self.replace_disk(node),
             Act::Forget => self.forget(node),
             Act::RollBackRecord => self.roll_back_record(node),
+            Act::CopyDisk => Ok(self.copy_disk(node)),
+            Act::GoBack => self.go_back(node),
+            Act::Tear => self.tear(node),
+            Act::LoseGroup => self.lose_group(node),
             Act::SwitchRole => Ok(self.switch_role(node)),
             _ if self.replicas[node].process.is_none() => Ok(false),
             _ => {
@@ -184,6 +192,7 @@ impl World {
             Act::Bootstrap => return Ok(self.repeat_bootstrap(node)),
             Act::Join(role) => self.join(node, role),
             _ if process.core().is_none() => return Ok(false),
+            Act::Suspect => return Ok(self.suspect(node)),
             Act::Timeout => self.time_out(node)?,
             Act::Propose => self.propose(node),
             Act::Read => self.read(node),
@@ -210,6 +219,10 @@ impl World {
             | Act::ReplaceDisk
             | Act::Forget
             | Act::RollBackRecord
+            | Act::CopyDisk
+            | Act::GoBack
+            | Act::Tear
+            | Act::LoseGroup
             | Act::SwitchRole => unreachable!("these need no process"),
         }
         Ok(true)
@@ -235,6 +248,7 @@ impl World {
             let pulses = peers.map(|it| (id_of(it.node), it.last_tick)).collect();
             self.process(node).on_pulses(&pulses);
         }
+        self.exchange_notes(node, NoteKind::Periodic);
         self.process(node).broadcast(|| ShardInput::Tick);
         self.settle(node)
     }

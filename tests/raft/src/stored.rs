@@ -15,6 +15,8 @@ pub struct Disk {
     pub meta: Option<Bytes>,
     /// What `meta` says. A node that never had a replica counts as one that has left.
     pub description: Description,
+    /// The log has been cut since the last write of `meta`.
+    pub may_have_forgotten: bool,
 }
 
 impl Default for Disk {
@@ -23,6 +25,7 @@ impl Default for Disk {
             log: StoredLog::default(),
             meta: None,
             description: Description::new(Standing::Left, Membership::default()),
+            may_have_forgotten: false,
         }
     }
 }
@@ -34,6 +37,7 @@ impl Disk {
             log,
             meta: Some(description.encode()),
             description,
+            may_have_forgotten: false,
         }
     }
 
@@ -49,7 +53,7 @@ impl Disk {
         }
         if let Some(meta) = &write.meta {
             self.description = Description::decode(meta).expect("a shard has encoded it");
-            self.meta = Some(meta.clone());
+            (self.meta, self.may_have_forgotten) = (Some(meta.clone()), false);
         }
         assert!(
             self.meta.is_some() || write.remove,

@@ -10,7 +10,7 @@ use multiraft_engine::config::Config;
 use multiraft_engine::events::GroupEvent;
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::raft::message::Envelope;
-use multiraft_engine::shard::{Answer, ApplyTask, GroupStatus, ShardInput, Supervision};
+use multiraft_engine::shard::{Answer, ApplyTask, GroupStatus, ShardInput};
 use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::types::{GroupId, NodeId, Term};
 use multiraft_kv::fence;
@@ -89,7 +89,7 @@ impl State for Ledger {
                     ..
                 },
             ) if fence::admits_command(self.fence, &self.name, 0, payload) => {
-                self.values.push(value)
+                self.values.push(value);
             }
             (
                 None,
@@ -146,7 +146,6 @@ pub struct Engine {
     pub may_conflict: BTreeSet<GroupId>,
     /// The deleted replicas that the judge has not seen yet, with their values.
     pub removed: Vec<(GroupId, Vec<u64>)>,
-    pub supervision: Arc<Supervision>,
     node: NodeId,
     wants_turn: bool,
 }
@@ -172,13 +171,10 @@ impl Engine {
             shards: 1,
             ..Config::new(node)
         };
-        let mut process = Process::start(config, disks, InMemory::default(), seed).unwrap();
-        let supervision = Arc::<Supervision>::default();
-        supervision.set_first_control_group(FIRST_DIRECTORY);
-        process.shard.supervise(Arc::clone(&supervision));
+        let process = Process::start(config, disks, InMemory::default(), seed).unwrap();
+        process.supervision.set_first_control_group(FIRST_DIRECTORY);
         Self {
             process,
-            supervision,
             halted: BTreeSet::new(),
             may_conflict: BTreeSet::new(),
             removed: Vec::new(),

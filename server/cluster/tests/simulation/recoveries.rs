@@ -96,8 +96,12 @@ fn an_outcast_that_the_record_counts_can_recover_its_group() {
     });
     world.wipe(members[0]);
     recover_alone(&mut world, group, members[1]);
-    heal(&mut world);
+    world.cuts.clear();
+    world.exports_fail = false;
+    world.pass(10 * SECOND);
+    world.come_to_rest();
     assert!(!world.counts.contains_key("group given up"));
+    world.settle(); // It draws further faults, after which a group may be given up.
 }
 
 /// The survivor has never heard of its group's first leader, so its recovery is a second founding.

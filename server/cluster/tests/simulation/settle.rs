@@ -1,6 +1,9 @@
 //! After the faults: one directory remains, the plan comes to rest, and each tenant is served with all its writes.
 
+use std::collections::BTreeSet;
+
 use multiraft_engine::raft::membership::Membership;
+use multiraft_engine::shard::ShardInput;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::node_record::Wish;
@@ -140,6 +143,7 @@ impl World {
             ..UpdateClusterRequest::default()
         };
         self.submit(at, Order::UpdateCluster(resume), |_, _| {});
+        self.continue_without_lost_nodes();
         for record in self.groups() {
             let group = record.group_id.to_string();
             let is_abandoned = record.predecessor != 0 && record.state() == State::Creating;
@@ -168,6 +172,16 @@ impl World {
                     |_, _| {},
                 );
             }
+        }
+    }
+
+    /// `node continue-without`, for the nodes that are gone. A simulated crash loses no durable write, so the order loses none.
+    fn continue_without_lost_nodes(&mut self) {
+        let ids = self.ids.iter().copied();
+        let lost: BTreeSet<NodeId> = ids.filter(|id| !self.nodes.contains_key(id)).collect();
+        for node in self.nodes.values_mut() {
+            let order = ShardInput::ContinueWithout(Vec::new(), lost.clone(), Box::new(drop));
+            node.engine.inbox.push(order);
         }
     }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::shard::ShardInput;
 use multiraft_engine::snapshot::{SnapshotSending, Travelling};
+use multiraft_engine::traits::NoteKind;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_logdb::sim::SimDisk;
 use multiraft_proto::cluster::{InitRequest, Records};
@@ -75,7 +76,7 @@ pub struct World {
     heard: BTreeMap<(NodeId, NodeId), u64>,
     serial: u64,
     /// All ids that a machine has had.
-    ids: Vec<NodeId>,
+    pub ids: Vec<NodeId>,
     is_traced: bool,
 }
 
@@ -300,6 +301,7 @@ impl World {
             for peer in self.ids.clone().into_iter().filter(|peer| *peer != id) {
                 if self.is_awake(id) && self.connects(id, peer) {
                     self.heard.insert((id, peer), self.tick);
+                    self.meet(id, peer);
                 }
                 let is_open = self
                     .heard
@@ -312,6 +314,15 @@ impl World {
                     engine.inbox.push(ShardInput::PeerDown(peer));
                 }
             }
+        }
+    }
+
+    /// Gives a node the first note of its peer, with which a connection begins.
+    fn meet(&self, id: NodeId, peer: NodeId) {
+        let (own, other) = (&self.nodes[&id].engine, &self.nodes[&peer].engine);
+        if !own.connected.contains(&peer) {
+            let note = other.supervision.meetings.note_for(id, NoteKind::First);
+            own.supervision.meetings.on_note(peer, INCARNATION, &note);
         }
     }
 

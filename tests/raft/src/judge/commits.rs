@@ -88,14 +88,14 @@ impl Judge {
             } else {
                 new.role
             };
-            self.check_quorum(node, View { role, ..new })?;
+            self.check_quorum(node, old, View { role, ..new })?;
             self.check_later_leaders(new.term)?;
         }
         Ok(())
     }
 
     /// A replica's commit index is the first to cover an entry.
-    fn check_quorum(&mut self, node: Node, view: View) -> Verdict {
+    fn check_quorum(&mut self, node: Node, before: View, view: View) -> Verdict {
         let (index, configuration) = (view.commit, self.configuration_at(view.membership));
         let leadership = self.leaderships.get(view.term);
         let Some(leadership) = leadership.filter(|_| view.role == RoleName::Leader) else {
@@ -109,6 +109,11 @@ impl Judge {
         if !(configuration.is_quorum(holders) || (is_alone && (survivors - holders).is_empty())) {
             return Rule::Commit.broken(format!(
                 "n{node} commits entry {index} of {configuration}, which only {holders} have stored"
+            ));
+        }
+        if !is_alone && !self.is_held_despite_doubts(leadership, configuration, index, before) {
+            return Rule::Doubt.broken(format!(
+                "n{node} commits entry {index} of {configuration} with {holders}, of which too few are sure"
             ));
         }
         let needs_witness =
@@ -359,13 +364,11 @@ impl Judge {
                 "n{node} is deleted before a leader has told it how far the group was at its start"
             ));
         }
-        // Entries that are not on its disk are not acknowledged, and count as lost messages.
-        if !record.is_wiped
-            && self
-                .leaderships
-                .changes_after(record.disk.end, self.commit())
-                > 0
-        {
+        // Entries that are not on its disk are not acknowledged, and count as lost messages. A log that contradicts a committed entry
+        // adds nobody. It stays on the disk until the write of a leader's snapshot replaces it.
+        let (end, commit) = (record.disk.end, self.commit());
+        let may_commit = self.leaderships.holds(end, self.committed_at(commit));
+        if !record.is_wiped && may_commit && self.leaderships.changes_after(end, commit) > 0 {
             return Rule::Removal.broken(format!("n{node} is deleted by entry {index}, but holds a later change that may add it again"));
         }
         let is_return = |it: &&Configuration| {

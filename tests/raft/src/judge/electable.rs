@@ -48,6 +48,10 @@ pub struct Stance {
     pub unfit_in: Option<Configuration>,
     /// The condition for its vote.
     pub demand: Demand,
+    /// Whether its vote counts for a majority.
+    pub is_sure: bool,
+    /// The voters whose votes elect it, however many of them are in doubt.
+    pub all_voters: Nodes,
 }
 
 /// A replica that lacks a committed entry and could be elected, with its voters.
@@ -61,8 +65,12 @@ pub fn electable(stances: &[Stance]) -> Option<(Node, Nodes)> {
                 .demand
                 .is_met(candidate.node, candidate.end, configuration.index)
         };
-        let voters: Nodes = stances.iter().filter(grants).map(|it| it.node).collect();
-        let wins = voters.contains(candidate.node) && configuration.is_quorum(voters);
+        let granting = stances.iter().filter(grants);
+        let voters: Nodes = granting.clone().map(|it| it.node).collect();
+        let sure: Nodes = granting.filter(|it| it.is_sure).map(|it| it.node).collect();
+        let has_quorum =
+            configuration.is_quorum(sure) || (candidate.all_voters - voters).is_empty();
+        let wins = voters.contains(candidate.node) && has_quorum;
         wins.then_some((candidate.node, voters & configuration.voting()))
     })
 }
@@ -126,17 +134,26 @@ impl Judge {
         if !views.clone().any(|(_, view)| is_unfit(view)) {
             return Ok(());
         }
+        let has_doubt = !self.in_doubt().is_empty();
         let stance = |(node, view): (Node, View)| {
             let (record, mut demand) = (&self.records[node], self.demand(node, view));
             if record.is_wiped {
                 // Each older configuration has recorded its former incarnation.
                 demand.configuration = demand.configuration.max(record.counted_from);
             }
+            let unfit_in = is_unfit(view).then(|| self.known_configuration(view));
+            // Without a doubt, a majority decides, and the log need not be searched for changes.
+            let all_voters = match unfit_in {
+                Some(configuration) if has_doubt => self.all_voters(view.end, configuration),
+                Some(_) | None => self.setup.all(),
+            };
             Stance {
                 node,
                 end: view.end,
-                unfit_in: is_unfit(view).then(|| self.known_configuration(view)),
+                unfit_in,
                 demand,
+                is_sure: !view.is_in_doubt(),
+                all_voters,
             }
         };
         let ahead = views

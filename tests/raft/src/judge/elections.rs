@@ -15,6 +15,8 @@ pub(super) struct Vote {
     /// What the voter had to demand, at each request of this candidate.
     demands: Vec<Demand>,
     is_sent: bool,
+    /// It was sent without a doubt.
+    is_sure: bool,
     /// The voter has lost its log since.
     pub is_forgotten: bool,
 }
@@ -118,6 +120,7 @@ impl Judge {
             term,
             demands,
             is_sent: false,
+            is_sure: false,
             is_forgotten: false,
         });
         Ok(())
@@ -151,6 +154,7 @@ impl Judge {
         candidate: Node,
         term: Term,
         end: End,
+        is_sure: bool,
     ) -> Verdict {
         let disk = self.records[voter].disk;
         self.check_not_lost(voter, "votes")?;
@@ -164,6 +168,7 @@ impl Judge {
         self.on_voted(voter, candidate, term, vec![unseen])?;
         let vote = self.open_vote(voter, term).expect("it is recorded now");
         vote.is_sent = true;
+        vote.is_sure |= is_sure;
         let demands = vote.demands.clone();
         let campaigns = self
             .campaigns
@@ -208,7 +213,7 @@ impl Judge {
             ));
         }
         let survivors = self.survivors_of(node, term);
-        self.check_votes(node, old.end, new, survivors)?;
+        self.check_votes(node, old, new, survivors)?;
         if let Some(survivors) = survivors {
             self.on_recovered(old.end, survivors - Nodes::of(node))?;
         }
@@ -227,22 +232,37 @@ impl Judge {
         Ok(())
     }
 
-    /// A recovery needs the votes of all survivors, and each other election a quorum.
-    fn check_votes(&self, node: Node, end: End, view: View, survivors: Option<Nodes>) -> Verdict {
+    /// A recovery needs the votes of all survivors, and each other election a majority of sure voters, or all voters.
+    fn check_votes(
+        &mut self,
+        node: Node,
+        old: View,
+        view: View,
+        survivors: Option<Nodes>,
+    ) -> Verdict {
+        let end = old.end;
         let is_valid = |vote: &&Vote| {
             (vote.candidate, vote.term, vote.is_sent) == (node, view.term, true)
                 && (vote.demands.iter()).any(|it| it.is_met(node, end, view.membership))
                 && (vote.is_forgotten || self.counts(vote.voter))
         };
-        let peers = self.votes.iter().filter(is_valid).map(|vote| vote.voter);
-        let voters: Nodes = peers.chain(self.counts(node).then_some(node)).collect();
+        let valid = self.votes.iter().filter(is_valid);
+        let own = self.counts(node).then_some(node);
+        let voters: Nodes = valid.clone().map(|it| it.voter).chain(own).collect();
+        let sure = valid.filter(|it| it.is_sure).map(|it| it.voter);
+        let sure: Nodes = sure.chain(own.filter(|_| !old.is_in_doubt())).collect();
         let configuration = self.configuration_at(view.membership);
-        let has_all = |survivors: Nodes| (survivors - voters).is_empty();
-        if survivors.map_or(configuration.is_quorum(voters), has_all) {
+        if survivors.is_none() && configuration.is_quorum(sure) {
+            return Ok(());
+        }
+        let all = survivors.unwrap_or_else(|| self.all_voters(end, configuration));
+        if (all - voters).is_empty() {
+            let has_loss = survivors.is_none() && !self.forgetful().is_empty();
+            self.tally.count_if(has_loss, Situation::ElectedByAll);
             return Ok(());
         }
         let term = view.term;
-        Rule::Election.broken(format!("n{node} leads term {term} of {configuration}, but only the votes of {voters} are valid for its log"))
+        Rule::Election.broken(format!("n{node} leads term {term} of {configuration}, but only the votes of {voters} are valid for its log, and only {sure} are sure"))
     }
 
     fn record_leader(&mut self, node: Node, term: Term, end: End, survivors: Option<Nodes>) {

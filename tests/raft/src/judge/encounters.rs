@@ -12,7 +12,16 @@ use crate::model::Flag;
 impl Judge {
     /// The configuration that the next change behind this index makes, in the log with this end.
     pub(super) fn next_configuration(&self, end: End, after: Index) -> Option<Configuration> {
-        let present = self.configuration_at(after);
+        self.configuration_after(end, self.configuration_at(after), after)
+    }
+
+    /// The same, if `present` is the configuration at that index.
+    pub(super) fn configuration_after(
+        &self,
+        end: End,
+        present: Configuration,
+        after: Index,
+    ) -> Option<Configuration> {
         (after.0 + 1..=end.1.0).map(Index).find_map(|index| {
             let term = self.leaderships.term_at(end, index)?;
             let content = self.leaderships.content((term, index));

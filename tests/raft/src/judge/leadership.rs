@@ -22,7 +22,11 @@ pub(super) struct Leadership {
     pub last: Index,
     /// The last entry that each peer has acknowledged.
     pub acknowledged: ByNode<Index>,
-    /// The same, when that peer lost its log.
+    /// The same, without the acknowledgements in doubt.
+    pub acknowledged_while_sure: ByNode<Index>,
+    /// The first entry that it can write after each node has last gone back.
+    pub barriers: ByNode<Index>,
+    /// The last entry that each peer had acknowledged when it lost its log.
     pub forgotten: ByNode<Index>,
     /// The step in which each peer composed the newest message of this term that has arrived.
     pub heard: ByNode<Option<u64>>,

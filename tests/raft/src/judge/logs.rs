@@ -7,6 +7,7 @@ use multiraft_engine::types::{Index, Term};
 
 use super::leadership::Leadership;
 use super::{Judge, Node, Nodes, Rule, Situation, Verdict, View, node_of};
+use crate::model::Letter;
 
 impl Judge {
     pub(super) fn check_log(&mut self, node: Node, log: &RaftLog, old: View, new: View) -> Verdict {
@@ -142,7 +143,8 @@ impl Judge {
     }
 
     /// An acknowledgement leaves a follower. One whose disk has a later term may have replaced the entries since.
-    pub(super) fn check_acknowledgement(&mut self, node: Node, term: Term, last: Index) -> Verdict {
+    pub(super) fn check_acknowledgement(&mut self, letter: &Letter, last: Index) -> Verdict {
+        let (node, term) = (letter.from, letter.envelope.term);
         if last == Index::ZERO {
             return Ok(()); // it only tells its term
         }
@@ -161,6 +163,10 @@ impl Judge {
         }
         if let Some(leadership) = self.leaderships.get_mut(term) {
             leadership.acknowledged[node] = leadership.acknowledged[node].max(last);
+            if letter.envelope.message.doubt().is_none() {
+                let sure = &mut leadership.acknowledged_while_sure[node];
+                *sure = last.max(*sure);
+            }
         }
         let due = self
             .leaderships

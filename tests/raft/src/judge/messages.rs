@@ -10,8 +10,11 @@ impl Judge {
     /// A message leaves a node.
     pub fn on_sent(&mut self, letter: &Letter, now: u64) -> Verdict {
         let Letter { from, to, .. } = *letter;
-        let term = letter.envelope.term;
-        match &letter.envelope.message {
+        let (term, is_sure) = (
+            letter.envelope.term,
+            letter.envelope.message.doubt().is_none(),
+        );
+        match letter.envelope.message.without_doubt() {
             Message::RequestVote(request) => {
                 self.campaigns.push((from, term, request.configuration));
                 Ok(())
@@ -28,10 +31,10 @@ impl Judge {
                 granted: true,
                 last_index,
                 last_term,
-            } => self.check_vote(from, to, term, (*last_term, *last_index)),
+            } => self.check_vote(from, to, term, (*last_term, *last_index), is_sure),
             Message::AppendEntriesResponse(
                 AppendResponse::Accepted { last } | AppendResponse::NoRoom { last },
-            ) => self.check_acknowledgement(from, term, *last),
+            ) => self.check_acknowledgement(letter, *last),
             Message::AppendEntries { blocks, .. } => self.check_append(from, to, term, blocks),
             Message::InstallSnapshot { snapshot } => self.check_snapshot(from, snapshot),
             Message::Heartbeat { read_round, .. } => {
@@ -110,9 +113,14 @@ impl Judge {
         // A replica that may have forgotten a later term sends these, so they confirm no leader.
         let is_from_any_term = matches!(
             letter.envelope.message,
-            Message::BarrierRequest { .. } | Message::HistoryRequest { .. }
+            Message::BarrierRequest { .. }
+                | Message::HistoryRequest { .. }
+                | Message::DoubtRequest { .. }
+                | Message::DoubtResponse { .. }
+                | Message::InDoubt { .. }
         );
         let is_counted = !is_from_any_term
+            && !letter.origin.is_in_doubt
             && (self.counts(from) || letter.origin.step < self.records[from].forgot_in);
         let leadership = self.leaderships.get_mut(term);
         if let Some(leadership) = leadership.filter(|it| it.node == letter.to && is_counted) {

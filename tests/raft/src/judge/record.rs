@@ -1,6 +1,6 @@
 //! What the judge knows of each node.
 
-use multiraft_engine::description::Standing;
+use multiraft_engine::description::{Certainty, Standing};
 use multiraft_engine::raft::{Group, RoleName};
 use multiraft_engine::types::{Index, NodeId, Term};
 
@@ -13,6 +13,7 @@ use crate::model::Replica;
 pub(crate) struct View {
     pub role: RoleName,
     pub standing: Standing,
+    pub certainty: Certainty,
     pub term: Term,
     pub vote: Option<NodeId>,
     pub end: End,
@@ -28,6 +29,7 @@ impl View {
     pub(super) const ABSENT: Self = Self {
         role: RoleName::Follower,
         standing: Standing::Left,
+        certainty: Certainty::Sure,
         term: Term::ZERO,
         vote: None,
         end: (Term::ZERO, Index::ZERO),
@@ -37,12 +39,21 @@ impl View {
         uncounted: None,
     };
 
+    pub fn is_in_doubt(self) -> bool {
+        self.standing == Standing::Member && self.certainty != Certainty::Sure
+    }
+
     pub(super) fn of_disk(replica: &Replica) -> Self {
         let (description, log) = (&replica.disk.description, &replica.disk.log);
         let known = log.hard_state.commit.max(description.membership.index);
         Self {
             role: RoleName::Follower,
             standing: description.standing,
+            certainty: if replica.disk.may_have_forgotten {
+                Certainty::InDoubt
+            } else {
+                description.certainty
+            },
             term: log.hard_state.term,
             vote: log.hard_state.vote,
             end: (log.last_term(), log.last()),
@@ -58,6 +69,7 @@ impl View {
         Self {
             role: raft.role(),
             standing: raft.standing(),
+            certainty: raft.certainty(),
             term: raft.term(),
             vote: raft.vote(),
             end: (log.last_term(), log.last()),
@@ -107,6 +119,10 @@ pub(crate) struct Record {
     pub(super) forgot_in: u64,
     pub(super) incarnation: u64,
     pub(super) is_wiped: bool,
+    /// It has been given a cause for doubt.
+    pub(super) is_suspected: bool,
+    /// It has gone back to an earlier state, and has not stored the end of its doubt.
+    pub(super) has_forgotten: bool,
     pub(super) is_dead: bool,
     /// Its replica has stopped for an export, and is not deleted yet.
     pub(super) is_set_aside: bool,
@@ -140,6 +156,8 @@ impl Record {
         forgot_in: 0,
         incarnation: 0,
         is_wiped: false,
+        is_suspected: false,
+        has_forgotten: false,
         is_dead: false,
         is_set_aside: false,
         was_set_aside: false,

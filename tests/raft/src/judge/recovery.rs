@@ -71,7 +71,7 @@ impl Judge {
     }
 
     /// Whether an operator has asked for a recovery.
-    pub(super) fn has_recovery(&self) -> bool {
+    pub fn has_recovery(&self) -> bool {
         !self.recoveries.is_empty()
     }
 

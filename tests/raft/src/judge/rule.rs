@@ -21,6 +21,7 @@ pub enum Rule {
     OneChange,
     Removal,
     Amnesia,
+    Doubt,
     Recovery,
     Export,
     HistoryCheck,
@@ -65,7 +66,7 @@ impl fmt::Display for Violation {
     }
 }
 
-const TEXTS: [(Rule, [&str; 3]); 26] = [
+const TEXTS: [(Rule, [&str; 3]); 27] = [
     (
         Rule::ElectionSafety,
         [
@@ -183,6 +184,14 @@ const TEXTS: [(Rule, [&str; 3]); 26] = [
         [
             "Amnesia",
             "A replica that has lost its log neither votes nor acknowledges before its removal.",
+            "thesis §3.8",
+        ],
+    ),
+    (
+        Rule::Doubt,
+        [
+            "Doubt",
+            "A replica that may have forgotten counts only with all voters, until it holds a later commit.",
             "thesis §3.8",
         ],
     ),

@@ -29,6 +29,9 @@ pub enum Situation {
     Returned,
     Quarantined,
     AmnesiacRemoved,
+    WentBack,
+    DoubtEnded,
+    ElectedByAll,
     Recorded,
     Wiped,
     Uncounted,
@@ -82,7 +85,7 @@ pub enum Situation {
 
 impl Situation {
     /// All of them, with their descriptions.
-    pub const NAMES: [(Self, &str); 72] = [
+    pub const NAMES: [(Self, &str); 75] = [
         (Self::Election, "a leader is elected"),
         (
             Self::TwoLeaders,
@@ -212,6 +215,15 @@ impl Situation {
         (
             Self::Recorded,
             "all members have stored each other's incarnations",
+        ),
+        (
+            Self::WentBack,
+            "a member returns to an earlier state of its disk",
+        ),
+        (Self::DoubtEnded, "it catches up, and is sure again"),
+        (
+            Self::ElectedByAll,
+            "a leader needs the votes of all voters after such a loss",
         ),
         (Self::Wiped, "a node is wiped"),
         (

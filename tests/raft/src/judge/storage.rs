@@ -57,6 +57,7 @@ impl Judge {
         if replica.core().is_none() {
             record.memory = record.disk;
         }
+        record.has_forgotten &= record.disk.is_in_doubt();
         Self::check_promises_kept(node, old, record.disk)?;
         self.check_storage(replica)
     }

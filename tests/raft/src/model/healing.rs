@@ -122,13 +122,16 @@ impl World {
 
     /// Whether a quorum with all data is sure to be left.
     fn is_bearable(&self) -> bool {
-        self.damaged.is_empty() || self.can_spare(Nodes::default())
+        let is_whole = self.damaged.is_empty() && self.judge.in_doubt().is_empty();
+        is_whole || self.can_spare(Nodes::default())
     }
 
     /// Whether the group must serve without these nodes, and without those that may lack their data.
     fn can_spare(&self, down: Nodes) -> bool {
         let unfit = self.nodes_where(|it| it.is_dead || it.is_former_witness);
-        self.judge.has_quorum_without(down | unfit | self.damaged)
+        let (absent, in_doubt) = (down | unfit | self.damaged, self.judge.in_doubt());
+        self.judge.has_quorum_without(absent | in_doubt)
+            || self.judge.has_all_voters_without(absent)
     }
 
     /// An operator starts the members that have no replica, exports the replicas that are set aside, and restarts a leader that
@@ -181,7 +184,7 @@ impl World {
         newest.map(|it| it.node)
     }
 
-    /// A running member that has not applied this entry.
+    /// A running member that has not applied this entry, or is still in doubt.
     fn laggard(&self, index: Index) -> Option<Node> {
         let configuration = self.judge.configuration();
         let mut members = configuration.all();
@@ -193,7 +196,9 @@ impl World {
         // A wiped member may have to wait for an operator who removes it.
         let needs_operator = self.setup.has(Flag::NoRejoins) || self.setup.has(Flag::Invited);
         let is_due = |it: &Replica| it.process.is_some() && !(needs_operator && it.wipes > 0);
-        let lags = |it: &Replica| is_due(it) && it.applied() < index;
+        let in_doubt = self.judge.in_doubt();
+        let lags =
+            |it: &Replica| is_due(it) && (it.applied() < index || in_doubt.contains(it.node));
         members.iter().find(|&node| lags(&self.replicas[node]))
     }
 
@@ -206,7 +211,7 @@ impl World {
     }
 
     /// Finishes all work, and delivers all messages in order.
-    fn drain(&mut self) -> Verdict {
+    pub(super) fn drain(&mut self) -> Verdict {
         for _ in 0..MOST_STEPS * self.network.len().max(1) {
             let Some(step) = self.due() else {
                 return Ok(());

@@ -16,6 +16,7 @@ use crate::stored::{Disk, StoredLog};
 /// The log of one process. Its batches reach the [`Disk`] by the steps of a schedule.
 pub struct MemoryLog {
     found: Option<StoredGroup>,
+    node: StoredNode,
     open: Mutex<OpenLog>,
 }
 
@@ -28,10 +29,11 @@ struct OpenLog {
 }
 
 impl MemoryLog {
-    pub fn open(group: GroupId, disk: &Disk) -> Self {
+    pub fn open(group: GroupId, disk: &Disk, node: StoredNode) -> Self {
         let found = disk.meta.clone().map(|meta| StoredGroup {
             group,
             meta,
+            may_have_forgotten: disk.may_have_forgotten,
             ..disk.log.stored()
         });
         let open = Mutex::new(OpenLog {
@@ -39,7 +41,7 @@ impl MemoryLog {
             waiting: VecDeque::new(),
             room: Room::Free,
         });
-        Self { found, open }
+        Self { found, node, open }
     }
 
     /// The oldest batch that is not durable.
@@ -110,7 +112,7 @@ impl Log for MemoryLog {
     }
 
     fn stored_node(&self) -> StoredNode {
-        StoredNode::default()
+        self.node.clone()
     }
 
     fn room(&self) -> Room {

@@ -4,6 +4,7 @@ use multiraft_engine::description::{Description, Standing};
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::raft::message::Message;
 use multiraft_engine::shard::ShardInput;
+use multiraft_engine::traits::StoredNode;
 use multiraft_engine::types::Index;
 
 use super::{Contents, Disk, Flag, Letter, Remains, Replica, World};
@@ -17,13 +18,13 @@ impl World {
     }
 
     /// Restarts a node that has lost something.
-    fn damage(&mut self, node: Node, lose: impl FnOnce(&mut Replica)) -> Verdict<bool> {
+    pub(super) fn damage(&mut self, node: Node, lose: impl FnOnce(&mut Replica)) -> Verdict<bool> {
         self.crash(node);
         lose(&mut self.replicas[node]);
         self.start(node)
     }
 
-    fn is_member(&self, node: Node) -> bool {
+    pub(super) fn is_member(&self, node: Node) -> bool {
         let replica = &self.replicas[node];
         replica.standing() == Standing::Member && !replica.is_dead && self.judge.counts(node)
     }
@@ -81,14 +82,22 @@ impl World {
         self.count_loss(node);
         self.judge.on_amnesia(node, self.steps);
         self.judge.tally.count(Situation::Quarantined);
-        self.damage(node, |Replica { disk, founding, .. }| {
-            let (readable, log) = match remains {
-                Remains::First => (founding.as_ref().unwrap_or(disk), StoredLog::default()),
-                Remains::Last => (&*disk, StoredLog::with_vote_of(disk.log.hard_state)),
-            };
-            let description = Description::lost(readable.meta.as_deref());
-            *disk = Disk::new(log, description);
-        })
+        self.damage(
+            node,
+            |Replica {
+                 disk,
+                 founding,
+                 copy,
+                 ..
+             }| {
+                let (readable, log) = match remains {
+                    Remains::First => (founding.as_ref().unwrap_or(disk), StoredLog::default()),
+                    Remains::Last => (&*disk, StoredLog::with_vote_of(disk.log.hard_state)),
+                };
+                let description = Description::lost(readable.meta.as_deref());
+                (*disk, *copy) = (Disk::new(log, description), None);
+            },
+        )
     }
 
     /// A repair or an older volume takes all that a former member has of the group. The node keeps its incarnation.
@@ -109,6 +118,10 @@ impl World {
         if !self.judge.is_former_member(node) || replica.is_dead || replica.disk.meta.is_none() {
             return Ok(false);
         }
+        // A blank founder would believe this node that the group is new.
+        if !self.judge.forgetful().is_empty() {
+            return Ok(false);
+        }
         // The other voters may still need the vote of a replica that they have not dismissed.
         if replica.standing() != Standing::Left {
             self.count_loss(node);
@@ -116,7 +129,7 @@ impl World {
         self.judge.on_record_lost(node, self.steps);
         self.drop_letters_of_outcasts(node);
         self.damage(node, |it| {
-            (it.disk, it.founding) = (record, None);
+            (it.disk, it.founding, it.copy) = (record, None, None);
             *it.storage.contents() = Contents::default();
         })
     }
@@ -144,10 +157,17 @@ impl World {
         if !(self.setup.has(Flag::Incarnations) && self.is_member(node) && self.is_recorded(node)) {
             return Ok(false);
         }
+        if !self.judge.forgetful().is_empty() {
+            return Ok(false); // a blank founder would believe this node that the group is new
+        }
         self.judge.on_amnesia(node, self.steps);
         // A vote names no incarnation. It ends with its connection, which has carried the later record of that incarnation.
-        let is_vote =
-            |it: &Letter| matches!(it.envelope.message, Message::RequestVoteResponse { .. });
+        let is_vote = |it: &Letter| {
+            matches!(
+                it.envelope.message.without_doubt(),
+                Message::RequestVoteResponse { .. }
+            )
+        };
         self.network
             .retain(|letter| letter.to != node || !is_vote(letter));
         self.drop_letters_of_outcasts(node);
@@ -155,7 +175,7 @@ impl World {
         self.count_loss(node);
         self.damage(node, |it| {
             (it.disk, it.records, it.wipes) = (Disk::default(), Vec::new(), it.wipes + 1);
-            it.founding = None;
+            (it.founding, it.copy, it.node_record) = (None, None, StoredNode::default());
             *it.storage.contents() = Contents::default();
         })
     }

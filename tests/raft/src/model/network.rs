@@ -34,6 +34,8 @@ pub struct Origin {
     pub is_batched: bool,
     /// The core was certainly the leader.
     pub is_leader: bool,
+    /// The core was certainly in doubt.
+    pub is_in_doubt: bool,
 }
 
 impl Letter {

@@ -86,12 +86,16 @@ pub enum Flag {
     /// A control plane keeps and exports outcasts.
     Supervised,
     TwoShards,
+    /// The run begins before the founders have heard each other.
+    OpenFounding,
+    /// Running nodes exchange their notes at each start and at each tick.
+    Meetings,
     /// Leaders make the mistake of the paper's Figure 8. No search draws it.
     CommitByCounting,
 }
 
 impl Flag {
-    pub const NAMES: [(Self, &str); 34] = [
+    pub const NAMES: [(Self, &str); 36] = [
         (Self::SlowDisk, "slow-disk"),
         (Self::SlowApply, "slow-apply"),
         (Self::SlowReads, "slow-reads"),
@@ -125,6 +129,8 @@ impl Flag {
         (Self::NoRejoins, "no-rejoins"),
         (Self::Supervised, "supervised"),
         (Self::TwoShards, "two-shards"),
+        (Self::OpenFounding, "open-founding"),
+        (Self::Meetings, "meetings"),
         (Self::CommitByCounting, "commit-by-counting"),
     ];
 
@@ -151,6 +157,8 @@ impl Flag {
                 | Self::NoRejoins
                 | Self::Supervised
                 | Self::TwoShards
+                | Self::OpenFounding
+                | Self::Meetings
         )
     }
 }

@@ -97,7 +97,11 @@ impl Process {
         observer: Option<Arc<dyn Observer>>,
     ) -> Result<Self, StartError> {
         let (group, storage) = (setup.group(), Arc::clone(&replica.storage));
-        let log = Arc::new(MemoryLog::open(group, &replica.disk));
+        let log = Arc::new(MemoryLog::open(
+            group,
+            &replica.disk,
+            replica.node_record.clone(),
+        ));
         let supervision = Arc::<Supervision>::default();
         if setup.has(Flag::Supervised) {
             supervision.set_first_control_group(FIRST_DIRECTORY);

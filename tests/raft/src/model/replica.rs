@@ -4,8 +4,10 @@ use std::sync::Arc;
 
 use multiraft_engine::description::Standing;
 use multiraft_engine::raft::{Group, RoleName};
+use multiraft_engine::traits::StoredNode;
 use multiraft_engine::types::Index;
 
+use super::going_back::Volume;
 use super::process::Process;
 use super::storage::{Contents, Storage};
 use super::{Act, Disk, Flag, Setup};
@@ -18,7 +20,10 @@ pub struct Replica {
     pub process: Option<Process>,
     /// The durable part of its log.
     pub disk: Disk,
+    pub node_record: StoredNode,
     pub storage: Arc<Storage>,
+    /// A copy of its volume, from since its replica was created.
+    pub copy: Option<Box<Volume>>,
     /// Its log after the founding call, unless it has lost that disk or its record.
     pub founding: Option<Disk>,
     /// The record of each removal that its log has had, oldest first.
@@ -44,6 +49,8 @@ impl Replica {
             process: None,
             disk: Disk::default(),
             storage: setup.storage(Contents::default()),
+            node_record: StoredNode::default(),
+            copy: None,
             founding: None,
             records: Vec::new(),
             is_witness: setup.witnesses.contains(node),

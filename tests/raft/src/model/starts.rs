@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use multiraft_engine::shard::ShardInput;
 use multiraft_engine::state_machine::StateMachine;
+use multiraft_engine::traits::NoteKind;
 
 use super::process::{Input, Process};
 use super::watch::{Pending, Watcher};
@@ -27,6 +28,7 @@ impl World {
             Err(error) => return Rule::Storage.broken(format!("n{node} cannot start: {error}")),
         }
         self.judge.check_storage(&self.replicas[node])?;
+        self.exchange_notes(node, NoteKind::First);
         self.settle(node).map(|()| true)
     }
 

@@ -95,6 +95,16 @@ pub enum Act {
     Forget,
     /// It restarts as a former member with the record of its last removal but one.
     RollBackRecord,
+    /// An operator copies its volume.
+    CopyDisk,
+    /// It restarts with what that copy has, and its log reports a cut.
+    GoBack,
+    /// It restarts, and its log reports a cut that has lost nothing.
+    Tear,
+    /// It gets wrong evidence of a rollback while it runs.
+    Suspect,
+    /// It restarts without the group and with its incarnation, and is bootstrapped again.
+    LoseGroup,
     /// The nodes that are down are lost for good, and this one recovers the group.
     Recover,
 }
@@ -129,7 +139,7 @@ const FATES: [(Fate, &str); 3] = [
 ];
 
 /// The acts whose only argument is their node.
-const ACTS: [(Act, &str); 37] = [
+const ACTS: [(Act, &str); 42] = [
     (Act::Timeout, "timeout"),
     (Act::Write, "write"),
     (Act::Apply, "apply"),
@@ -167,6 +177,11 @@ const ACTS: [(Act, &str); 37] = [
     (Act::DamageSnapshot, "damage-snapshot"),
     (Act::Forget, "forget"),
     (Act::RollBackRecord, "roll-back-record"),
+    (Act::CopyDisk, "copy-disk"),
+    (Act::GoBack, "go-back"),
+    (Act::Tear, "tear"),
+    (Act::Suspect, "suspect"),
+    (Act::LoseGroup, "lose-group"),
 ];
 
 const TRANSITIONS: [(Transition, &str); 2] = [

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use multiraft_engine::description::Certainty;
 use multiraft_engine::raft::conf_change::ConfChange;
 use multiraft_engine::raft::effects::{Effects, Input};
 use multiraft_engine::raft::message::Envelope;
@@ -11,7 +12,7 @@ use parking_lot::Mutex;
 
 use super::network::Origin;
 use super::{Flag, Letter, Setup, World};
-use crate::judge::{AskedFollower, Judge, MAX_NODE, Node, Verdict, node_of};
+use crate::judge::{AskedFollower, Judge, MAX_NODE, Node, Rule, Verdict, node_of};
 
 /// The observer of all shards of a run.
 pub struct Watcher(pub Mutex<Watch>);
@@ -34,6 +35,8 @@ pub struct Watch {
 pub struct Pending {
     /// The inputs of its next turn come from several steps.
     pub is_batched: bool,
+    /// Its core was in doubt at the end of its last turn.
+    is_in_doubt: bool,
     /// The messages in its inboxes.
     pub arrived: Vec<Letter>,
     /// The changes in its inboxes, with their clients.
@@ -99,7 +102,10 @@ impl Observer for Watcher {
         self.check(|watch| {
             let pending = &mut watch.nodes[node_of(core.node())];
             let (is_batched, now) = (pending.is_batched, watch.now);
+            let is_in_doubt = core.certainty() != Certainty::Sure;
+            let was_in_doubt = std::mem::replace(&mut pending.is_in_doubt, is_in_doubt);
             let origin = Origin {
+                is_in_doubt: was_in_doubt && is_in_doubt && !is_batched,
                 step: watch.step,
                 is_batched,
                 is_leader: core.role() == RoleName::Leader && !is_batched,
@@ -124,6 +130,12 @@ impl Watch {
                 let mut arrived = pending.arrived.iter();
                 if let Some(at) = arrived.position(|it| it.envelope == *envelope) {
                     judge.on_received(&pending.arrived.remove(at), self.now);
+                } else if envelope.message.counts_for_quorum() && self.verdict.is_ok() {
+                    // A shard takes a postponed acknowledgement apart, and must put the same one together again.
+                    self.verdict = Rule::Acknowledgement.broken(format!(
+                        "n{node} counts a response of term {} that n{} has not sent",
+                        envelope.term, envelope.from
+                    ));
                 }
             }
             Input::Propose { request, payload } => judge.on_proposal_numbered(*request, payload),

@@ -1,6 +1,7 @@
 //! The work of a process, and what the judge and the network get of it.
 
 use multiraft_engine::description::Standing;
+use multiraft_engine::traits::StoredNode;
 use multiraft_engine::types::Term;
 
 use super::process::{Input, Process, Turned};
@@ -108,12 +109,22 @@ impl World {
         };
         let is_reading = self.process(node).has_late_entries();
         let replica = &mut self.replicas[node];
+        if let Some(record) = &batch.node_record {
+            replica.node_record = StoredNode {
+                record: record.clone(),
+                may_have_forgotten: false,
+            };
+        }
+        if batch.writes.is_empty() {
+            return Ok(true);
+        }
         for write in &batch.writes {
             let is_cut = is_reading && write.truncate_from.is_some();
             self.judge
                 .tally
                 .count_if(is_cut, Situation::TruncatedDuringFetch);
             replica.disk.write(write);
+            replica.copy.take_if(|_| write.remove);
             if write.remove && replica.standing() == Standing::Left {
                 replica.records.push(replica.disk.clone());
             }

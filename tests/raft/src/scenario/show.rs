@@ -148,7 +148,7 @@ pub fn message(envelope: &Envelope) -> String {
 }
 
 /// The results of [`name`].
-pub const MESSAGE_NAMES: [&str; 31] = [
+pub const MESSAGE_NAMES: [&str; 33] = [
     "PreVote",
     "PreVoteResponse",
     "RequestVote",
@@ -180,6 +180,8 @@ pub const MESSAGE_NAMES: [&str; 31] = [
     "HistoryResponse",
     "Join",
     "JoinRefused",
+    "DoubtRequest",
+    "DoubtResponse",
 ];
 
 /// The name of a message.
@@ -216,6 +218,9 @@ pub fn name(message: &Message) -> &'static str {
         Message::HistoryResponse(_) => "HistoryResponse",
         Message::Join(_) => "Join",
         Message::JoinRefused(_) => "JoinRefused",
+        Message::InDoubt { response, .. } => name(response),
+        Message::DoubtRequest { .. } => "DoubtRequest",
+        Message::DoubtResponse { .. } => "DoubtResponse",
     }
 }
 
@@ -276,7 +281,10 @@ fn body(message: &Message) -> String {
             format!(" n{} as {}", request.node, role_text(request.member.role))
         }
         Message::JoinRefused(reason) => format!(": {reason}"),
+        Message::InDoubt { response, .. } => format!("{} in doubt", body(response)),
+        Message::DoubtResponse { presence, .. } => format!(" {presence:?}"),
         Message::HeartbeatResponse { .. }
+        | Message::DoubtRequest { .. }
         | Message::TimeoutNow
         | Message::StaleTerm
         | Message::LeadershipRequest

@@ -27,6 +27,17 @@ const DAMAGES: [Act; 4] = [
     Act::DamageEntry,
 ];
 
+const DOUBTS: [Act; 8] = [
+    Act::CopyDisk,
+    Act::CopyDisk,
+    Act::GoBack,
+    Act::GoBack,
+    Act::GoBack,
+    Act::Tear,
+    Act::Suspect,
+    Act::LoseGroup,
+];
+
 /// What is held up.
 #[derive(Default)]
 struct Weather {
@@ -356,10 +367,12 @@ impl Chooser {
             | Kind::RestartInChange
             | Kind::RestartInCampaign
             | Kind::RestartInLease
+            | Kind::GoBack
             | Kind::OldMessage => self.begin_plan(rng, world, kind),
             Kind::Move => Step::At(node, Act::Move),
             Kind::FailDisk => Step::At(node, Act::FailDisk),
             Kind::Damage => Step::At(node, pick(rng, &DAMAGES)),
+            Kind::Doubt => Step::At(node, pick(rng, &DOUBTS)),
             Kind::Retire => retire(rng, world).unwrap_or(Step::Tick(leaders, 1)),
         }
     }
@@ -380,6 +393,7 @@ impl Chooser {
                 plans::reelect(world, leader, peer, laggard)
             }
             (Kind::Depose, Some(peer)) => plans::depose(rng, world, leader, peer),
+            (Kind::GoBack, Some(peer)) => plans::go_back(rng, world, leader, peer, other),
             (Kind::Refill, Some(peer)) => plans::refill(rng, leader, peer),
             (Kind::Heal, Some(peer)) => plans::heal(rng, world, peer),
             (Kind::Replace, Some(peer)) if world.setup.has(Flag::SlowApply) && one_in(rng, 4) => {

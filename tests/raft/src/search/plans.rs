@@ -294,6 +294,49 @@ pub fn heal(rng: &mut impl Rng, world: &World, member: Node) -> Vec<Move> {
     plan
 }
 
+/// A member forgets what the group has done since a copy of its disk, perhaps without an absent one. Others may tear a write.
+pub fn go_back(
+    rng: &mut impl Rng,
+    world: &World,
+    leader: Node,
+    peer: Node,
+    other: Node,
+) -> Vec<Move> {
+    let member = pick(rng, &[peer, peer, leader]);
+    let absent = [other]
+        .into_iter()
+        .filter(|it| ![leader, member].contains(it));
+    let mut plan = vec![Move::Release, at(member, Act::CopyDisk)];
+    plan.extend([Move::Isolate(absent.collect()), DRAIN]);
+    for _ in 0..=below(rng, 3) {
+        let (node, heir) = (
+            1 + below(rng, world.setup.nodes),
+            pick(rng, &[peer, leader]),
+        );
+        let progress = match below(rng, 4) {
+            0 => change(
+                leader,
+                pick(rng, &[Change::Voter, Change::Remove])(id_of(node)),
+            ),
+            1 => at(heir, Act::Timeout),
+            _ => at(leader, Act::Propose),
+        };
+        plan.extend([progress, Move::Drain(pick(rng, &[2, 6, 60]))]);
+    }
+    plan.push(at(
+        member,
+        pick(rng, &[Act::GoBack, Act::GoBack, Act::LoseGroup]),
+    ));
+    let torn = world.setup.all().iter().filter(|_| one_in(rng, 4));
+    plan.extend(torn.map(|node| at(node, Act::Tear)));
+    let cut_off = [leader].into_iter().filter(|_| one_in(rng, 2));
+    plan.extend([
+        Move::Isolate(cut_off.collect()),
+        Move::Drain(below(rng, 20)),
+    ]);
+    plan
+}
+
 /// A member is removed and comes back, perhaps while another one is absent.
 pub fn replace(rng: &mut impl Rng, leader: Node, member: Node, other: Node) -> Vec<Move> {
     let change = |it| change(leader, it);

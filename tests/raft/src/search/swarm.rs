@@ -49,10 +49,12 @@ pub enum Kind {
     FailDisk,
     Damage,
     Retire,
+    Doubt,
+    GoBack,
 }
 
 /// Each kind, its largest weight, and the runs of which one has it.
-const KINDS: [(Kind, usize, usize); 36] = [
+const KINDS: [(Kind, usize, usize); 38] = [
     (Kind::Timeout, 8, 1),
     (Kind::Heartbeat, 16, 1),
     (Kind::Ticks, 16, 2),
@@ -89,6 +91,8 @@ const KINDS: [(Kind, usize, usize); 36] = [
     (Kind::FailDisk, 2, 12),
     (Kind::Damage, 4, 6),
     (Kind::Retire, 16, 3),
+    (Kind::Doubt, 8, 8),
+    (Kind::GoBack, 8, 10),
 ];
 
 /// The messages without which a group does not get on.
@@ -214,9 +218,10 @@ fn rarity(flag: Flag) -> Option<usize> {
         | Flag::CommitOnDemand
         | Flag::Quiesce
         | Flag::EagerSnapshots
+        | Flag::Meetings
         | Flag::LongTicks => 4,
         Flag::LeadOn | Flag::LeadAgain | Flag::DiskTimeout | Flag::NoCache | Flag::NoRejoins => 6,
-        Flag::ShortPatience | Flag::SmallBudgets | Flag::TwoShards => 8,
+        Flag::OpenFounding | Flag::ShortPatience | Flag::SmallBudgets | Flag::TwoShards => 8,
         Flag::DefaultTiming
         | Flag::EarlyApply
         | Flag::Priorities

@@ -12,7 +12,7 @@ use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::effects::{Refusal, Snapshot};
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::raft::message::{
-    AppendResponse, Envelope, JoinRefusal, JoinRequest, Message, Report, VoteRequest,
+    AppendResponse, Envelope, JoinRefusal, JoinRequest, Message, Presence, Report, VoteRequest,
 };
 use multiraft_engine::shard::{ApplyTask, Fetch, Loaded, Shard, ShardInput, TurnEffects};
 use multiraft_engine::snapshot::SnapshotDone;
@@ -506,7 +506,7 @@ fn envelope(input: &mut Unstructured<'_>) -> Result<Envelope> {
 }
 
 fn message(input: &mut Unstructured<'_>) -> Result<Message> {
-    Ok(match input.int_in_range(0..=35)? {
+    Ok(match input.int_in_range(0..=38)? {
         0 => Message::PreVote(vote(input)?),
         1 => Message::PreVoteResponse {
             granted: input.arbitrary()?,
@@ -589,6 +589,7 @@ fn message(input: &mut Unstructured<'_>) -> Result<Message> {
             nonce: number(input)?,
             index: index_or_none(input)?,
         },
+        36..=38 => doubt_message(input)?,
         23 => Message::Join(Box::new(join_request(input)?)),
         24 => Message::JoinRefused(JoinRefusal::OtherRole),
         25 => Message::AppendEntriesResponse(AppendResponse::NoRoom {
@@ -598,5 +599,21 @@ fn message(input: &mut Unstructured<'_>) -> Result<Message> {
             request: number(input)?,
             index: index_or_none(input)?,
         },
+    })
+}
+
+fn doubt_message(input: &mut Unstructured<'_>) -> Result<Message> {
+    let nonce = number(input)?;
+    let presences = [Presence::Blank, Presence::Begun, Presence::OtherFounding];
+    let message = message(input)?;
+    Ok(if message.counts_for_quorum() {
+        let response = Box::new(message);
+        Message::InDoubt { nonce, response }
+    } else if input.arbitrary()? {
+        let founders = input.arbitrary()?;
+        Message::DoubtRequest { nonce, founders }
+    } else {
+        let presence = *input.choose(&presences)?;
+        Message::DoubtResponse { nonce, presence }
     })
 }

@@ -392,7 +392,7 @@ impl Invariants {
         // Who is durably in a newer term has moved on after the promise: nothing it could still do
         // breaks it.
         let has_moved_on = durable.hard_state.term > *term;
-        match message {
+        match message.without_doubt() {
             Message::RequestVoteResponse { granted: true, .. } => {
                 assert!(
                     has_moved_on

@@ -77,6 +77,10 @@ pub struct Process {
     pub snapshot_tasks: Vec<(u64, SnapshotTask)>,
     /// Its log failed: only a new start helps.
     pub is_fenced: bool,
+    /// What its shards share.
+    pub supervision: Arc<Supervision>,
+    /// The tick of the last note that it has sent to each peer's present process.
+    pub noted: BTreeMap<NodeId, u64>,
 }
 
 impl Process {
@@ -333,6 +337,7 @@ impl Node {
         let mut shards: Vec<_> = (0..self.shards).map(new_shard).collect();
         let supervision = Arc::<Supervision>::default();
         supervision.enable_exports();
+        (supervision.meetings).load(&log.stored_node(), self.incarnation, seed);
         for shard in &mut shards {
             shard.supervise(Arc::clone(&supervision));
         }
@@ -374,6 +379,8 @@ impl Node {
             fetches: Vec::new(),
             snapshot_tasks: Vec::new(),
             is_fenced: false,
+            supervision,
+            noted: BTreeMap::new(),
         });
         Some(stored)
     }

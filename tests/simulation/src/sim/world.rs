@@ -3,6 +3,7 @@
 mod asking;
 mod bootstrap;
 mod chaos;
+mod doubt;
 mod enrolment;
 mod flapping;
 mod halts;
@@ -74,6 +75,8 @@ pub struct World {
     /// Replicas that know that they are not counted, with the number of their node's wipes.
     uncounted: BTreeSet<(GroupId, NodeId, u32)>,
     rejoined: u64,
+    /// Replicas whose log has reported a cut at some start.
+    cut: BTreeSet<(GroupId, NodeId)>,
     /// Changes of the memberships that may still come.
     requests: BTreeMap<GroupId, Vec<Request>>,
     /// Groups that began with the state of another one.
@@ -149,6 +152,7 @@ impl World {
             begins_again: BTreeSet::new(),
             uncounted: BTreeSet::new(),
             rejoined: 0,
+            cut: BTreeSet::new(),
             requests: BTreeMap::new(),
             imports: BTreeMap::new(),
             recoveries: BTreeMap::new(),
@@ -244,11 +248,13 @@ impl World {
                 continue;
             }
             self.mix(u64::from(to.get()) << 32 | envelopes.len() as u64);
+            self.pass_note(from, to);
             self.node(to).receive(envelopes);
         }
         self.tell_ended_connections();
         self.tell_pulses();
         self.turn_transfers();
+        self.continue_waiting_groups();
         let mut order: Vec<usize> = (0..self.nodes.len()).collect();
         order.shuffle(&mut self.rng);
         for at in order {
@@ -287,6 +293,8 @@ impl World {
         let id = node.id;
         let incarnation = self.nodes[at].incarnation;
         self.invariants.on_restart(id, incarnation, &stored);
+        let cut = stored.iter().filter(|it| it.may_have_forgotten);
+        self.cut.extend(cut.map(|it| (it.group, id)));
         self.mix(stored.len() as u64 + 2000);
         self.note(Some(id), Kind::Fault, || "starts".to_owned());
         self.bootstrap(at, &stored);

@@ -51,6 +51,8 @@ fn electors<'a>(
             end: log.end(),
             unfit_in: (id == candidate).then_some(electorate.configuration),
             demand: Demand::of_log(log.end()),
+            is_sure: true, // no whole log has lost anything
+            all_voters: electorate.configuration.voting(),
         })
     };
     let stances: Vec<Stance> = electorate

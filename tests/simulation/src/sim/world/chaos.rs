@@ -211,6 +211,9 @@ impl World {
         for other in 0..self.nodes.len() {
             self.end_connection(id, self.nodes[other].id);
             let other = &mut self.nodes[other];
+            if let Some(process) = &mut other.process {
+                process.noted.remove(&id);
+            }
             if other.id != id && self.rng.random_bool(0.6) {
                 other.push_all(|| ShardInput::PeerDown(id));
             }

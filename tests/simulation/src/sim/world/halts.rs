@@ -18,12 +18,11 @@ impl World {
                 wipes > 0 || self.volumes.is_some(),
                 "node {id} gives up group {group}, and has lost no disk"
             );
-        } else if *error == Withdrawal::RolledBack.into() {
+        } else if *error == Withdrawal::InDoubt.into() {
+            let went_back = (self.volumes.as_ref()).is_some_and(|it| it.rolled_back.contains(&id));
             assert!(
-                self.volumes
-                    .as_ref()
-                    .is_some_and(|it| it.rolled_back.contains(&id)),
-                "node {id} gives up group {group}, and its disk never went back"
+                went_back || self.cut.contains(&(group, id)),
+                "node {id} is in doubt in group {group}, but its disk never went back and its log was never cut"
             );
         } else if *error == Withdrawal::Conflict.into() {
             assert!(
