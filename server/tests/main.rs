@@ -18,6 +18,7 @@ mod damaged_snapshot;
 mod defaults;
 mod dev;
 mod directory_verbs;
+mod doubt;
 mod etcd_clients;
 mod etcd_members;
 mod events;

@@ -38,10 +38,11 @@ def members_come_and_go():
     refused("--initial-advertise-peer-urls has", one.command(founders, f"--initial-advertise-peer-urls={two.url}"))
     for member in one, two:
         member.start(founders, "--enable-pprof", "--max-wals=3")
+    one.says("this group waits for that node")
+    three.start(founders[::-1])
     one.says("ready to serve client requests")
     one.says("enable-pprof, max-wals")
     one.client.put("a", "1")
-    three.start(founders[::-1])
     assert three.client.get("a") == "1"
     until("all have names", lambda: [member.get("name") for member in one.client.members()] == ["m1", "m2", "m3"])
 
@@ -116,8 +117,11 @@ def data_is_imported(source):
 
 def a_member_that_is_behind_lets_nobody_in():
     founders = one, two, late = [Member(number, scheme="http") for number in (10, 11, 12)]
-    for member in one, two:
+    for member in founders:
         member.start(founders)
+    for member in founders:
+        member.says("ready to serve client requests")
+    late.kill()
     for at in range(30):
         one.client.put(f"k{at}", "x" * 500_000)
     one.client.enable_users()

@@ -256,6 +256,7 @@ const SERVICES: &[Service] = &[
             unary("JoinGroups", Admin(Operate)),
             unary("DemoteMember", Admin(Operate)),
             unary("RecoverQuorum", Admin(Operate)),
+            unary("ContinueWithout", Admin(Operate)),
             unary("NameGroup", Admin(Operate)),
             unary("SetGroupPort", Admin(Operate)),
             unary("PromoteMember", Admin(Operate)).in_console(),

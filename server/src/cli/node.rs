@@ -2,6 +2,7 @@
 //!
 //! The directory (the cluster's metadata group) stores a mode for each node, such as maintenance. The API calls that mode `Wish`.
 
+mod continue_without;
 pub(super) mod event_line;
 pub(super) mod node_args;
 mod node_commands;
@@ -10,6 +11,7 @@ mod watch;
 use clap::Subcommand;
 use multiraft_proto::cluster::node_record::Wish;
 
+use self::continue_without::{ContinueWithout, continue_without};
 use self::node_args::{Decommission, MaintainArgs, NodeModeArgs};
 use self::node_commands::set_mode;
 use self::watch::Watch;
@@ -35,6 +37,8 @@ pub(crate) enum NodeSubcommand {
     /// End the maintenance or the decommissioning of a node.
     #[command(after_long_help = "Example:\n  multiraft node activate 3")]
     Activate(NodeModeArgs),
+    /// Let the groups that wait for absent nodes continue without them.
+    ContinueWithout(ContinueWithout),
     /// Remove a node from all its groups.
     Decommission(Decommission),
     /// Permanently remove a node that is down, and replace its replicas at once.
@@ -58,6 +62,7 @@ impl NodeSubcommand {
                 set_mode("node maintain", &args.node, Wish::Maintenance, args.millis).await
             }
             Self::Activate(args) => set_mode("node activate", &args, Wish::Active, 0).await,
+            Self::ContinueWithout(args) => continue_without(args).await,
             Self::Decommission(args) => node_commands::decommission(args).await,
             Self::Retire(args) => set_mode("node retire", &args, Wish::Retired, 0).await,
         }

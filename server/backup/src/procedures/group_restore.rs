@@ -104,6 +104,18 @@ async fn upload_now(
     Ok(highest)
 }
 
+/// Returns the group that `wanted` names. A live (not deleted) group is preferred. The next choice is the most recently deleted
+/// group, which has the latest time for its purge (its erasure from the nodes).
+fn find_named<'a>(groups: &'a [GroupRecord], wanted: &GroupRef) -> Option<&'a GroupRecord> {
+    let candidates = groups.iter().filter(|group| match wanted {
+        GroupRef::Name(name) => group.name == *name,
+        GroupRef::Id(id) => group.group_id == id.0,
+    });
+    candidates
+        .filter(|group| group.state() != State::Purged)
+        .max_by_key(|group| (is_live(group), group.purge_at_millis))
+}
+
 /// Restores the tenant. Returns the restored point and the new group, which is `None` for a dry run.
 pub async fn restore(
     request: Request,
@@ -114,16 +126,8 @@ pub async fn restore(
     let note = location.note;
     let (target_directory_id, existing_groups) =
         (directory_id(&directory), all_groups(&directory).await?);
-    // Step 1: upload the last writes of the group that the request names in the target. A live (not deleted) group is preferred.
-    // The next choice is the most recently deleted group, which has the latest time for its purge (its erasure from the nodes).
-    let candidates = existing_groups.iter().filter(|group| match &request.group {
-        GroupRef::Name(name) => group.name == *name,
-        GroupRef::Id(id) => group.group_id == id.0,
-    });
-    let named_group = candidates
-        .filter(|group| group.state() != State::Purged)
-        .max_by_key(|group| (is_live(group), group.purge_at_millis))
-        .cloned();
+    // Step 1: upload the last writes of the group that the request names in the target.
+    let named_group = find_named(&existing_groups, &request.group).cloned();
     // A restore from another cluster's backup skips the upload, and never reads the placeholder `Ok(0)`.
     let upload_result = match location.directory {
         Some(other) if other != target_directory_id => Ok(0),

@@ -11,9 +11,10 @@
 //! connection to a node, with that node's status. `Client::answer` waits for the response to a call, up to the client's timeout.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use multiraft_proto::admin::group_status::Role;
-use multiraft_proto::admin::{RecoverQuorumRequest, StatusResponse};
+use multiraft_proto::admin::{ContinueWithoutRequest, RecoverQuorumRequest, StatusResponse};
 use multiraft_proto::node::member_config::Role as MemberRole;
 use multiraft_proto::node::{GroupConfig, LeaveRequest};
 use tonic::Code;
@@ -21,6 +22,10 @@ use tonic::Code;
 use super::names::name_group;
 use super::target::{Target, replica, target};
 use crate::{Client, Error, GroupRef, Options, Warning};
+
+/// A replica accepts the order to continue only after an election timeout, so the order is repeated this often, after this pause.
+const FOUNDING_TRIES: u32 = 150;
+const FOUNDING_PAUSE: Duration = Duration::from_millis(200);
 
 /// Deletes a group with all its data. `on_removed` receives the id of each member that was removed, except the last.
 pub async fn delete(
@@ -182,7 +187,8 @@ async fn delete_new_group(started: &[Target], group: &GroupConfig) -> Result<(),
         return Ok(());
     };
     let group_id = group.group_id;
-    let started: BTreeSet<u32> = started.iter().map(|target| target.status.node_id).collect();
+    let targets = started;
+    let started: BTreeSet<u32> = targets.iter().map(|target| target.status.node_id).collect();
     let voters = group.members.iter();
     let voters = voters.filter(|member| member.role() != MemberRole::Observer);
     let (started_voters, unstarted_voters): (Vec<_>, Vec<_>) =
@@ -190,6 +196,9 @@ async fn delete_new_group(started: &[Target], group: &GroupConfig) -> Result<(),
     // If the voters that have started are not a quorum, they cannot commit the removal of a member.
     if started_voters.len() <= unstarted_voters.len() {
         recover_as_only_member(&last_member.client, group_id).await?;
+    } else {
+        let absent = unstarted_voters.iter().map(|member| member.node_id);
+        found_without(targets, group_id, absent.collect()).await?;
     }
     let members = group.members.iter().map(|member| member.node_id);
     let mut others: Vec<u32> = members
@@ -198,6 +207,27 @@ async fn delete_new_group(started: &[Target], group: &GroupConfig) -> Result<(),
     // The members without a replica are removed first.
     others.sort_by_key(|node| started.contains(node));
     remove_all_members("create", &last_member.client, group_id, others, drop).await
+}
+
+/// Lets the `started` nodes elect a leader of a new group. They would otherwise wait for each `absent` voter that they have never met.
+async fn found_without(started: &[Target], group_id: u32, absent: Vec<u32>) -> Result<(), Error> {
+    for _ in 0..FOUNDING_TRIES {
+        for Target { client, .. } in started {
+            let status = client.status(&[group_id.into()]).await?;
+            if replica(&status, group_id).is_none_or(|replica| replica.leader_id != 0) {
+                return Ok(());
+            }
+            let request = client.request(ContinueWithoutRequest {
+                node_ids: absent.clone(),
+                group_ids: vec![group_id],
+            });
+            client
+                .answer("create", client.admin().continue_without(request))
+                .await?;
+        }
+        tokio::time::sleep(FOUNDING_PAUSE).await;
+    }
+    Ok(()) // The removals report a group without a leader.
 }
 
 /// Makes a node the only member of a new group, by a quorum recovery (a forced membership change). This loses no write: less than

@@ -8,13 +8,13 @@ use multiraft_engine::types::GroupId;
 use multiraft_proto::admin::admin_server::Admin;
 use multiraft_proto::admin::{
     BackUpRequest, BackUpResponse, BootstrapGroupsRequest, BootstrapGroupsResponse,
-    CompactLogRequest, CompactLogResponse, DemoteMemberRequest, DemoteMemberResponse, DrainRequest,
-    DrainResponse, ExportRequest, ImportRequest, ImportResponse, JoinGroupsRequest,
-    JoinGroupsResponse, MakeSnapshotRequest, MakeSnapshotResponse, NameGroupRequest,
-    NameGroupResponse, PromoteMemberRequest, PromoteMemberResponse, RecoverQuorumRequest,
-    RecoverQuorumResponse, RefusedGroup, RemoveMemberRequest, RemoveMemberResponse,
-    SetGroupPortRequest, SetGroupPortResponse, StatusRequest, StatusResponse,
-    TransferLeadershipRequest, TransferLeadershipResponse,
+    CompactLogRequest, CompactLogResponse, ContinueWithoutRequest, ContinueWithoutResponse,
+    DemoteMemberRequest, DemoteMemberResponse, DrainRequest, DrainResponse, ExportRequest,
+    ImportRequest, ImportResponse, JoinGroupsRequest, JoinGroupsResponse, MakeSnapshotRequest,
+    MakeSnapshotResponse, NameGroupRequest, NameGroupResponse, PromoteMemberRequest,
+    PromoteMemberResponse, RecoverQuorumRequest, RecoverQuorumResponse, RefusedGroup,
+    RemoveMemberRequest, RemoveMemberResponse, SetGroupPortRequest, SetGroupPortResponse,
+    StatusRequest, StatusResponse, TransferLeadershipRequest, TransferLeadershipResponse,
 };
 use multiraft_proto::etcdserverpb::SnapshotResponse;
 use multiraft_proto::node::GroupConfig;
@@ -149,6 +149,20 @@ impl Admin for AdminService {
             .recover(request.into_inner())
             .await
             .map(Response::new)
+    }
+
+    async fn continue_without(
+        &self,
+        request: Request<ContinueWithoutRequest>,
+    ) -> Reply<ContinueWithoutResponse> {
+        let request = request.into_inner();
+        let absent = request.node_ids.into_iter().map(convert::node_id);
+        let absent = absent.collect::<Result<_, _>>()?;
+        let selected = request.group_ids.into_iter().map(convert::group_id);
+        let selected = selected.collect::<Result<Vec<_>, _>>()?;
+        let groups = self.0.node.host.continue_without(&selected, &absent).await;
+        let group_ids = groups.iter().map(|group| group.0).collect();
+        Ok(Response::new(ContinueWithoutResponse { group_ids }))
     }
 
     async fn export(&self, request: Request<ExportRequest>) -> Reply<Self::ExportStream> {

@@ -51,7 +51,7 @@ impl Agent {
                     newest = users;
                 }
                 Ok(Err(status)) => {
-                    tracing::debug!(%status, "a voter does not tell its group's users")
+                    tracing::debug!(%status, "a voter does not tell its group's users");
                 }
                 Ok(Ok(_)) | Err(_) => {}
             }

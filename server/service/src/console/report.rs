@@ -218,7 +218,7 @@ impl Reporter {
             failing: failing.collect(),
             // A withdrawn replica has its data, but must not serve.
             conflicting_replicas: to_u32(events.count_withdrawn(Withdrawal::Conflict)),
-            rolled_back_replicas: to_u32(events.count_withdrawn(Withdrawal::RolledBack)),
+            rolled_back_replicas: to_u32(events.count_withdrawn(Withdrawal::InDoubt)),
             has_conflicting_records: gate.backend().records().is_in_conflict(),
             clock_offset_seconds: clock::offset_seconds(),
             // The shipper uploads the continuous backup, if one is configured.

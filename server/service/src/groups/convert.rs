@@ -188,6 +188,7 @@ pub fn group_status(status: &GroupStatus, log_bytes: u64, name: String) -> admin
             .collect(),
         failure: (status.failure.as_ref()).map_or_else(String::new, ToString::to_string),
         withdrawal: api_withdrawal(status.failure.as_ref().and_then(GroupError::withdrawal)).into(),
+        awaited_nodes: status.awaited.iter().map(|node| node.get()).collect(),
         name,
         command_format: status.membership.formats.in_force(),
         ..admin::GroupStatus::default()
@@ -199,7 +200,7 @@ fn api_withdrawal(reason: Option<Withdrawal>) -> ApiWithdrawal {
         None => ApiWithdrawal::NotWithdrawn,
         Some(Withdrawal::Conflict) => ApiWithdrawal::Conflict,
         Some(Withdrawal::Kept) => ApiWithdrawal::Kept,
-        Some(Withdrawal::RolledBack) => ApiWithdrawal::RolledBack,
+        Some(Withdrawal::InDoubt) => ApiWithdrawal::RolledBack,
         Some(Withdrawal::Uncounted) => ApiWithdrawal::Uncounted,
     }
 }
@@ -211,7 +212,7 @@ pub(crate) fn withdrawal(status: &admin::GroupStatus) -> Option<Withdrawal> {
         ApiWithdrawal::NotWithdrawn => None,
         ApiWithdrawal::Conflict => Some(Withdrawal::Conflict),
         ApiWithdrawal::Kept => Some(Withdrawal::Kept),
-        ApiWithdrawal::RolledBack => Some(Withdrawal::RolledBack),
+        ApiWithdrawal::RolledBack => Some(Withdrawal::InDoubt),
         ApiWithdrawal::Uncounted => Some(Withdrawal::Uncounted),
     }
 }

@@ -122,10 +122,12 @@ impl History {
             .filter_map(|call| Some((call, call.outcome.as_ref().ok()?)))
     }
 
-    /// Whether a call lacks the token of a group that was protected before the call began.
+    /// Whether a call lacks the token of a group that was protected before the call began. A replacement keeps the tokens of the group
+    /// that it replaces.
     pub fn is_intrusion(&self, call: &Call, group: ClusterId) -> bool {
         let protected = self.groups.get(&group).and_then(|it| it.protected);
-        call.token_of != Some(group)
+        let replaced = |group: &ClusterId| Some(self.groups.get(group)?.backup.as_ref()?.of);
+        !std::iter::successors(Some(group), replaced).any(|it| call.token_of == Some(it))
             && protected.is_some_and(|(since, _)| since < call.during.start)
     }
 

@@ -62,6 +62,7 @@ impl Replica {
             is_reached: true,
         };
         GroupStatus {
+            awaited: std::collections::BTreeSet::new(),
             group: GROUP,
             role: RoleName::Leader,
             member_role: Some(MemberRole::Voter),

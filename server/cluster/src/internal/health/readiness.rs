@@ -269,7 +269,7 @@ impl fmt::Display for Unready {
                 let status_code = match withdrawal {
                     Withdrawal::Conflict => "CONFLICT",
                     Withdrawal::Kept => "EXPORTING",
-                    Withdrawal::RolledBack | Withdrawal::Uncounted => "REJOINING",
+                    Withdrawal::InDoubt | Withdrawal::Uncounted => "REJOINING",
                 };
                 let (cause, remedy) = (withdrawal.cause(), withdrawal.remedy());
                 writeln!(

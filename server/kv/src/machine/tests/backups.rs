@@ -168,7 +168,7 @@ fn an_export_ends_with_the_bumped_revision() {
         amount: 1000,
         least: 0,
     };
-    backup::import(source, [7; 32], bump, &mut state).unwrap();
+    backup::import(source, [7; 32], bump, None, &mut state).unwrap();
     restore_at_beginning(&bench.machine, &state.0);
     let read = |group, revision| bench.machine.range(group, &all_at(revision));
     assert_eq!(read(OTHER, 0).unwrap().kvs, read(GROUP, 0).unwrap().kvs);

@@ -215,13 +215,13 @@ impl Metrics {
             ("/health", None, None) => health::as_json(health::check_node(gate)),
             (_, Some(group), _) => health::checks::page(gate, group, uri).await,
             // `/livez` and `/healthz` are the same check.
-            ("/livez", ..) => self.node_check("/healthz"),
-            (path, ..) => self.node_check(path),
+            ("/livez", ..) => self.node_check("/healthz").await,
+            (path, ..) => self.node_check(path).await,
         }
     }
 
     /// Serves the liveness or readiness check of the node itself.
-    fn node_check(&self, path: &str) -> Response {
+    async fn node_check(&self, path: &str) -> Response {
         let failed = || NodeCondition::Failed.as_str_name().to_owned();
         let failure = match path {
             "/healthz" => self.node.evaluate_health().disk.has_failed.then(failed),
@@ -229,7 +229,10 @@ impl Metrics {
                 let is_starting = !self.serves_api.load(Ordering::Acquire);
                 let unready = self.node.evaluate_health().unready;
                 let unready = unready.or(is_starting.then_some(Unready::CatchingUp));
-                unready.map(|reason| reason.to_string())
+                match unready {
+                    Some(reason) => Some(format!("{reason}{}", self.awaited_text(reason).await)),
+                    None => None,
+                }
             }
             _ => return StatusCode::NOT_FOUND.into_response(),
         };
@@ -237,6 +240,17 @@ impl Metrics {
             Some(failure) => (StatusCode::SERVICE_UNAVAILABLE, failure).into_response(),
             None => "ok\n".into_response(),
         }
+    }
+
+    /// Returns a line that names the nodes for which the group in `reason` waits. It is empty if the group waits for none.
+    async fn awaited_text(&self, reason: Unready) -> String {
+        let (Unready::Withdrawn(_, group, _) | Unready::NotAdmitted(group)) = reason else {
+            return String::new();
+        };
+        let statuses = self.node.host.status(&[group]).await;
+        let awaited = statuses.iter().flat_map(|status| &status.awaited);
+        let line = |node| format!("group {group} waits for node {node}\n");
+        awaited.map(line).collect()
     }
 
     /// Returns the series that count this node's groups by their condition.

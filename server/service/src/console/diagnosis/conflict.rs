@@ -60,8 +60,8 @@ pub(super) fn of_node(node: &Node) -> Vec<Problem> {
         ),
         (
             node.rolled_back_replicas,
-            "runs on an earlier copy of its volume",
-            Withdrawal::RolledBack,
+            "may have forgotten a part of its log",
+            Withdrawal::InDoubt,
         ),
     ] {
         if count > 0 {

@@ -5,6 +5,7 @@
 //! automatically, except in groups that the operator has *pinned* to their nodes. A *retired* node has left the cluster for good.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use bytesize::ByteSize;
 use multiraft_engine::state_machine::Withdrawal;
@@ -173,8 +174,8 @@ impl Group<'_> {
             let cause = match withdrawal {
                 Withdrawal::Conflict => format!("node {id} has met another history of the group"),
                 Withdrawal::Kept => format!("node {id} waits for the export of its replica"),
-                Withdrawal::RolledBack => {
-                    format!("node {id} runs on an earlier copy of its data directory")
+                Withdrawal::InDoubt => {
+                    format!("node {id} may have forgotten a part of its log")
                 }
                 Withdrawal::Uncounted => {
                     format!("the data directory of node {id} was wiped or replaced")
@@ -203,6 +204,31 @@ impl Group<'_> {
         })
     }
 
+    /// Returns the problem of a group that would have a quorum, but waits for absent voters because a replica is in doubt.
+    fn doubt_problem(&self) -> Option<Problem> {
+        let statuses = self.replicas.iter().flat_map(|replica| &replica.status);
+        let awaited = statuses.clone().flat_map(|status| &status.awaited_nodes);
+        let absences = awaited.filter_map(|&node| Some((node, self.absence(node)?)));
+        let absences: BTreeMap<u32, (String, Remedy)> = absences.collect();
+        let members = self.newest_status.members.iter();
+        let voter_count = members.filter(|it| it.role() != Role::Observer).count();
+        let has_leader = statuses.clone().any(|status| status.leader_id != 0);
+        if absences.is_empty() || has_leader || 2 * absences.len() >= voter_count {
+            return None;
+        }
+        let nodes = list(absences.keys(), ",");
+        let (causes, mut remedies): (Vec<_>, Vec<_>) = absences.into_values().unzip();
+        remedies.push(last_resort(
+            "Only if the missing voters stay away: continue without them. Acknowledged writes that only they hold are lost.",
+            format!("multiraft node continue-without {nodes} {}", self.endpoint_flag),
+        ));
+        let cause = format!(
+            "It needs all its voters, because a replica is new or may have forgotten a part of its log. It waits for node {nodes}: {}. Its clients cannot write.",
+            causes.join(" and ")
+        );
+        Some(self.problem(Health::NoLeader, cause, remedies))
+    }
+
     /// Returns the problem of a group without a leader, or `None` if it has one.
     fn leader_problem(&self) -> Option<Problem> {
         let (id, endpoint_flag) = (self.newest_status.group_id, &self.endpoint_flag);
@@ -210,6 +236,9 @@ impl Group<'_> {
             // This group is the directory itself. `survey` is its status report, in which the leader id 0 means no leader.
             return (directory.survey.leader == 0)
                 .then(|| planner::without_leader(directory, self.nodes));
+        }
+        if let Some(problem) = self.doubt_problem() {
+            return Some(problem);
         }
         // `Observer` is the API's name for a learner.
         let voters = self
