@@ -41,9 +41,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -146,8 +147,8 @@ pub struct Host<M: StateMachine> {
 struct Inner<M: StateMachine> {
     config: Config,
     parts: Parts<M>,
-    /// The origin of the shards' clock.
-    started_at: Instant,
+    /// The origin of the shards' clock, as a time since the machine's boot.
+    started_at: Duration,
     mailboxes: Vec<ShardMailbox<M>>,
     /// Each shard's Raft state, and what is needed to run its turns.
     runners: Vec<ShardRunner<M>>,
@@ -222,6 +223,20 @@ impl<M: StateMachine> Host<M> {
     pub fn metrics(&self) -> &Metrics {
         &self.inner.metrics
     }
+}
+
+impl<M: StateMachine> Inner<M> {
+    /// Returns the time since the host's start.
+    fn uptime(&self) -> Duration {
+        time_since_boot().saturating_sub(self.started_at)
+    }
+}
+
+/// Returns the time since the machine's boot. Unlike [`Instant`](std::time::Instant), it runs on while the machine is suspended, so a
+/// leader's read lease cannot outlast a suspend.
+fn time_since_boot() -> Duration {
+    let time = clock_gettime(ClockId::Boottime);
+    Duration::try_from(time).expect("the time since the boot is not negative")
 }
 
 /// Converts the time since the host's start into a reading of the shards' clock, whose unit is a thousandth of a tick.

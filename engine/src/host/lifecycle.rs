@@ -6,7 +6,6 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::time::Instant;
 
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -157,7 +156,7 @@ impl<M: StateMachine> Inner<M> {
     fn new(config: Config, parts: Parts<M>) -> Self {
         let shard_count = config.shards as usize;
         Self {
-            started_at: Instant::now(),
+            started_at: super::time_since_boot(),
             mailboxes: (0..shard_count).map(|_| Mailbox::default()).collect(),
             runners: (0..shard_count).map(|_| ShardRunner::new()).collect(),
             shard_map: ShardMap::default(),

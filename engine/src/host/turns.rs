@@ -200,8 +200,8 @@ impl<M: StateMachine> Inner<M> {
         self.apply_stages[shard_id].mailbox.run_maintenance();
     }
 
-    /// Runs one turn, and returns whether the shard wants another. `now` must be read after the inputs were taken, so that a
-    /// leader's read lease that is valid at `now` was also valid when the requests were made.
+    /// Runs one turn, and returns whether the shard wants another. The shard's clock is read after the inputs were taken, so that a
+    /// leader's read lease that is valid at that time was also valid when the requests were made.
     fn turn(
         &self,
         shard_id: usize,
@@ -211,7 +211,7 @@ impl<M: StateMachine> Inner<M> {
     ) -> bool {
         running.timelines.on_inputs(inputs, now);
         self.metrics.turns.inc();
-        let time = ShardInput::Time(to_shard_time(now - self.started_at, self.config.tick));
+        let time = ShardInput::Time(to_shard_time(self.uptime(), self.config.tick));
         // Appends that the transport dropped in the previous turn are reported first, so that a leader sends no further entries
         // after the gap. They do not trigger a turn by themselves.
         let initial_inputs = [

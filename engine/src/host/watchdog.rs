@@ -51,7 +51,7 @@ impl<M: StateMachine> Inner<M> {
                 transfers = self.possible_transfers(attempt);
                 !transfers.is_empty()
             };
-            let (now, healthy_peers) = (self.started_at.elapsed(), BTreeSet::new()); // the peers' health is unknown
+            let (now, healthy_peers) = (self.uptime(), BTreeSet::new()); // the peers' health is unknown
             for shift in leadership.step(now, fault, &healthy_peers, can_transfer) {
                 match shift {
                     Shift::GiveWay => self.broadcast(|| ShardInput::GiveWay),
