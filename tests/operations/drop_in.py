@@ -116,7 +116,7 @@ def data_is_imported(source):
 
 
 def a_member_that_is_behind_lets_nobody_in():
-    founders = one, two, late = [Member(number, scheme="http") for number in (10, 11, 12)]
+    founders = one, _, late = [Member(number, scheme="http") for number in (10, 11, 12)]
     for member in founders:
         member.start(founders)
     for member in founders:

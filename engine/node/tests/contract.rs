@@ -156,8 +156,17 @@ async fn a_panic_in_any_other_call_stops_the_node_too() {
         let site = Site::new();
         let node = start_failing(&site, &Rows::default(), is_due, || panic!("{}", 7)).await;
         drop(node.create(2, site.members(1)).await);
-        node.host().make_snapshot(GroupId(1));
-        let failure = patiently(node.failed()).await;
+        // A replica ignores the request while it applies a change of its membership, such as the record of its incarnation.
+        let requests = async {
+            loop {
+                node.host().make_snapshot(GroupId(1));
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let failure = tokio::select! {
+            failure = patiently(node.failed()) => failure,
+            never = requests => never,
+        };
         assert!(matches!(&failure, NodeFailure::Panic { message, .. } if message == "7"));
         node.shut_down().await.unwrap();
     }

@@ -98,7 +98,11 @@ async fn a_second_tenant_ends_the_calls_without_a_group_until_a_default_is_named
     fails(node, "kv put k v", SEVERAL);
     node.restart_with(&["--default-group=orders"]);
     node.channel().await;
-    run(node, "kv put k of-orders");
+    // The node learns the group's name when the replica has applied its log again.
+    until("the default group takes a put", || {
+        multiraft(&[node], &["kv", "put", "k", "of-orders"])
+    })
+    .await;
     assert_eq!(run(node, "kv get k --group orders"), "of-orders");
 }
 
