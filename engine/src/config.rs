@@ -75,6 +75,9 @@ pub struct Config {
     /// The delay of leader balancing, in ticks. Each group has one preferred voter, so that the leaders spread evenly over the
     /// nodes. If another node leads, that voter asks for the leadership after this delay. 0 disables the balancing.
     pub lead_again_ticks: u32,
+    /// The time after the node's start in which it founds no group with itself as the only voter. The node may have lost its disk, and
+    /// such a group may have grown since. The time must exceed the longest pause between a peer's attempts to connect.
+    pub listen: Duration,
     /// The seed of the randomized election timeouts, for tests. `None` selects a random seed.
     pub seed: Option<u64>,
 }
@@ -146,6 +149,7 @@ impl Config {
             entry_cache_bytes: 64 << 20,
             forward_ticks: 100,
             lead_again_ticks: 100,
+            listen: Duration::from_secs(3),
             seed: None,
         }
     }

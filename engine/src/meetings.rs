@@ -153,6 +153,12 @@ impl Meetings {
         peers
     }
 
+    /// Whether a peer had the group when it first connected to this process.
+    pub(crate) fn is_listed(&self, group: GroupId) -> bool {
+        let state = self.state.lock();
+        state.fresh_lists.values().any(|list| list.contains(&group))
+    }
+
     /// Records that a group has written to the log.
     pub(crate) fn on_group_write(&self) {
         if !self.has_new_writes.load(Ordering::Relaxed) {

@@ -40,7 +40,7 @@ impl<P, R> Shard<P, R> {
         }
         membership.record_founders(); // the initial members, by which a repeated call is recognized
         let description = Description {
-            certainty: self.turn.certainty_at_founding(&membership),
+            certainty: self.turn.certainty_at_founding(group, &membership),
             ..Description::member(membership, self.turn.config.node)
         };
         // The replica replaces no earlier one, so its term and vote are empty.

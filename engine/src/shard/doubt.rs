@@ -31,15 +31,37 @@ impl<P, R> Turn<P, R> {
 
     /// Returns the certainty of a replica that is created blank with these members.
     ///
-    /// A sole voter has nobody to ask. A node without an incarnation has turned off all checks for lost disks.
-    pub(super) fn certainty_at_founding(&self, membership: &Membership) -> Certainty {
-        let mut voters = membership.configuration().voters;
-        voters.remove(&self.config.node);
-        if voters.is_empty() || self.config.incarnation == 0 {
-            Certainty::Sure
-        } else {
+    /// A node without an incarnation has turned off all checks for lost disks.
+    pub(super) fn certainty_at_founding(
+        &self,
+        group: GroupId,
+        membership: &Membership,
+    ) -> Certainty {
+        let must_wait = !self.is_sole_voter(membership) || self.ticks_to_listen(group) > 0;
+        if must_wait && self.config.incarnation != 0 {
             Certainty::Founding
+        } else {
+            Certainty::Sure
         }
+    }
+
+    fn is_sole_voter(&self, membership: &Membership) -> bool {
+        membership.configuration().voters == [self.config.node].into()
+    }
+
+    /// Returns how long a blank sole voter listens: until the node's former peers have had the time to connect. If a peer has such a
+    /// group, that group gets the whole time to reach the replica.
+    fn ticks_to_listen(&self, group: GroupId) -> u32 {
+        let whole = self
+            .config
+            .listen
+            .as_nanos()
+            .div_ceil(self.config.tick.as_nanos());
+        let whole = u32::try_from(whole).unwrap_or(u32::MAX);
+        if self.supervision.meetings.is_listed(group) {
+            return whole;
+        }
+        whole.saturating_sub(u32::try_from(self.ticks).unwrap_or(u32::MAX))
     }
 
     /// Puts a stored replica into doubt if its log was cut, or if the node has learned of a rollback since the description's write.
@@ -55,9 +77,14 @@ impl<P, R> Turn<P, R> {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Tells a blank replica which of its peers can vouch for a new group.
-    pub(super) fn find_guarantors(&mut self, turn: &Turn<P, R>) {
-        if self.raft.certainty() == Certainty::Founding {
+    /// Tells a blank replica which of its peers can vouch for a new group, or how long it listens if it is the sole voter.
+    pub(super) fn prepare_founding(&mut self, turn: &Turn<P, R>) {
+        if self.raft.certainty() != Certainty::Founding {
+            return;
+        }
+        if turn.is_sole_voter(self.raft.membership()) {
+            self.raft.listen_for(turn.ticks_to_listen(self.group));
+        } else {
             let peers = self.raft.configuration().all();
             let guarantors = turn.supervision.meetings.guarantors(self.group, peers);
             self.raft.set_guarantors(guarantors);

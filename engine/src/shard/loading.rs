@@ -98,7 +98,7 @@ impl<P, R> Shard<P, R> {
         let mut replica = Replica::new(group, raft, newest);
         replica.is_witness = is_witness;
         replica.rollbacks = turn.rollbacks;
-        replica.find_guarantors(turn);
+        replica.prepare_founding(turn);
         // The restart may have interrupted two activities, which the stored metadata records:
         // - A rejoin after a loss of data. `rejoin_target` is the role and address to request.
         // - An *export*, in which the replica stays stopped until its data has been saved to a file.

@@ -20,6 +20,7 @@ mod limits;
 mod members;
 mod pacing;
 mod postponed;
+mod refounding;
 mod requests;
 mod rests;
 mod retention;

@@ -36,16 +36,21 @@ fn start(at: usize, incarnation: u64) -> Driven {
 }
 
 impl Trio {
-    /// The first node leads all these groups, and they are quiesced.
-    pub fn resting(groups: &[GroupId]) -> Self {
+    /// Nodes without groups.
+    pub fn empty() -> Self {
         let incarnations = [11, 12, 13];
-        let mut trio = Self {
+        Self {
             nodes: [0, 1, 2].map(|at| start(at, incarnations[at])),
             incarnations,
             paused: None,
             cut: None,
             now: Moment(1),
-        };
+        }
+    }
+
+    /// The first node leads all these groups, and they are quiesced.
+    pub fn resting(groups: &[GroupId]) -> Self {
+        let mut trio = Self::empty();
         for node in &mut trio.nodes {
             let found = |&group| ShardInput::Bootstrap(group, voters([1, 2, 3]), Box::new(drop));
             node.inbox.extend(groups.iter().map(found));

@@ -18,6 +18,9 @@
 //! | The group has begun with the same initial members. | If the voter is a [guarantor](Group::set_guarantors) |
 //! | None within an election timeout | If the voter is a guarantor |
 //! | It knows the group with other initial members, or has left it. | Never, and the replica does not campaign. |
+//!
+//! A sole voter has nobody to ask. It [listens](Group::listen_for) instead, so that the members of a group that has grown from it
+//! can reach it first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,6 +40,8 @@ pub(super) struct Inquiry {
     guarantors: BTreeSet<NodeId>,
     /// Ticks since the doubt began, or since the replica's start.
     ticks: u32,
+    /// The value of `ticks` until which a blank replica only listens.
+    listens_until: u32,
 }
 
 impl Doubt {
@@ -44,6 +49,10 @@ impl Doubt {
     fn knows_other_founding(&self) -> bool {
         let mut responses = self.inquiry.responses.values();
         self.is_founding && responses.any(|it| *it == Presence::OtherFounding)
+    }
+
+    fn is_listening(&self) -> bool {
+        self.inquiry.ticks < self.inquiry.listens_until
     }
 }
 
@@ -53,6 +62,13 @@ impl Group {
     pub(crate) fn set_guarantors(&mut self, guarantors: BTreeSet<NodeId>) {
         if let Some(doubt) = &mut self.doubt {
             doubt.inquiry.guarantors = guarantors;
+        }
+    }
+
+    /// Keeps a blank replica from founding its group for so many ticks.
+    pub(crate) fn listen_for(&mut self, ticks: u32) {
+        if let Some(doubt) = &mut self.doubt {
+            doubt.inquiry.listens_until = ticks;
         }
     }
 
@@ -157,6 +173,10 @@ impl Group {
             None => inquiry.guarantors.contains(id) && has_waited,
             Some(Presence::OtherFounding) => false,
         };
+        // A term shows a listening replica that the group exists.
+        if doubt.is_listening() || (inquiry.listens_until > 0 && self.term() > Term::ZERO) {
+            return;
+        }
         // Only the initial voters can clear a replica. One that has applied a change of the members waits for its barrier.
         if self.configuration.voters.iter().all(has_cleared) && self.membership.has_only_founders()
         {
@@ -166,8 +186,11 @@ impl Group {
 
     /// Whether the responses so far allow a campaign. That always holds for a sure replica.
     pub(in crate::raft) fn inquiry_allows_campaign(&self) -> bool {
-        (self.doubt.as_ref())
-            .is_none_or(|doubt| !doubt.knows_other_founding() && self.silent_voters().is_empty())
+        (self.doubt.as_ref()).is_none_or(|doubt| {
+            !doubt.is_listening()
+                && !doubt.knows_other_founding()
+                && self.silent_voters().is_empty()
+        })
     }
 
     /// Whether an operator may end this replica's doubt, because the group has no leader while the `absent` nodes stay away.

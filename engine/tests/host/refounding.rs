@@ -1,0 +1,88 @@
+//! Founding calls for a group that exists on other nodes.
+
+use std::sync::mpsc::{Receiver, channel};
+
+use multiraft_engine::error::BootstrapError;
+use multiraft_engine::raft::membership::Membership;
+use multiraft_engine::shard::ShardInput;
+use multiraft_engine::types::Term;
+
+use super::driven::Input;
+use super::support::id;
+use super::trio::Trio;
+use super::{GROUP, voters};
+
+/// Ticks within which each call of these tests has its effect.
+const PATIENCE: u32 = 200;
+
+fn call<T: Send + 'static>(
+    trio: &mut Trio,
+    at: usize,
+    input: impl FnOnce(Box<dyn FnOnce(T) + Send>) -> Input,
+) -> Receiver<T> {
+    let (sender, result) = channel();
+    trio.give(at, input(Box::new(move |it| drop(sender.send(it)))));
+    result
+}
+
+fn bootstrap(trio: &mut Trio, at: usize, members: Membership) -> Result<(), BootstrapError> {
+    let result = call(trio, at, |it| ShardInput::Bootstrap(GROUP, members, it));
+    result.try_recv().unwrap()
+}
+
+fn join(trio: &mut Trio, at: usize, members: Membership) {
+    let result = call(trio, at, |it| ShardInput::Join(GROUP, members, it));
+    let response = (0..PATIENCE).find_map(|_| {
+        trio.pass(1);
+        result.try_recv().ok()
+    });
+    response.expect("the join ends").unwrap();
+}
+
+#[test]
+fn new_nodes_refuse_to_found_an_existing_group_and_can_join_it() {
+    let mut trio = Trio::empty();
+    bootstrap(&mut trio, 0, voters([1])).unwrap();
+    trio.pass(PATIENCE);
+    for at in [1, 2] {
+        bootstrap(&mut trio, at, voters([1, 2, 3])).unwrap();
+    }
+    trio.pass(PATIENCE);
+    for at in [1, 2] {
+        assert!(trio.nodes[at].status().is_empty());
+        let refusal = bootstrap(&mut trio, at, voters([1, 2, 3]));
+        assert!(
+            matches!(refusal, Err(BootstrapError::HasLeft(GROUP))),
+            "{refusal:?}"
+        );
+    }
+    for at in [1, 2] {
+        join(&mut trio, at, voters([1, 2, 3]));
+    }
+    for node in &mut trio.nodes {
+        let status = &node.status()[0];
+        assert_eq!(status.membership.members, voters([1, 2, 3]).members);
+        assert_eq!((status.leader, &status.failure), (Some(id(1)), &None));
+    }
+}
+
+#[test]
+fn a_wiped_sole_founder_listens_until_its_grown_group_reaches_it() {
+    let mut trio = Trio::empty();
+    bootstrap(&mut trio, 2, voters([3])).unwrap();
+    join(&mut trio, 0, voters([1, 3]));
+    join(&mut trio, 1, voters([1, 2, 3]));
+    trio.wipe();
+    bootstrap(&mut trio, 2, voters([3])).unwrap();
+    for _ in 0..25 {
+        trio.give(2, ShardInput::Tick);
+    }
+    assert_eq!(trio.nodes[2].status()[0].term, Term::ZERO);
+
+    trio.pass(PATIENCE);
+    let statuses = trio.nodes.each_mut().map(|node| node.status().remove(0));
+    for status in &statuses {
+        assert_eq!(status.membership.members, voters([1, 2, 3]).members);
+        assert_eq!((status.applied, &status.failure), (statuses[0].last, &None));
+    }
+}
