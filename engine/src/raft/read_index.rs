@@ -253,7 +253,8 @@ impl Group {
             return;
         }
         // The leader counts a follower's request towards a quorum, like an echo. A joining replica must not count for a quorum until
-        // it has learned the group's commit index, its *barrier* (`extensions/barrier.rs`). Until then, it sends no request. Neither does a replica in doubt.
+        // it has learned the group's commit index, its *barrier* (`extensions/barrier.rs`). Until then, it sends no request. Neither does
+        // a replica in doubt.
         let may_forward = !self.election.is_leader_down && !self.awaits_barrier();
         if let Some(leader) = self.leader.filter(|_| may_forward && self.doubt.is_none()) {
             self.send(leader, Message::ReadIndex { request });

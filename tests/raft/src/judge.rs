@@ -324,6 +324,7 @@ impl Judge {
     pub fn on_crashed(&mut self, node: Node) {
         let record = &mut self.records[node];
         (record.memory, record.offered) = (record.disk, Index::ZERO);
+        record.told_terms = Nodes::NONE;
         self.trust[node] = Trust::default();
         self.undo_votes(node);
         self.has_changed = true;

@@ -116,6 +116,9 @@ impl Judge {
                 "n{node} commits entry {index} of {configuration} with {holders}, of which too few are sure"
             ));
         }
+        if !is_alone {
+            self.check_remaining_holders(node, view, holders)?;
+        }
         let needs_witness =
             !is_alone && !configuration.is_quorum(holders - configuration.witnesses);
         self.tally

@@ -1,6 +1,7 @@
 //! Replicas in doubt: when a doubt may begin and end, and what the word of such a replica counts for.
 
 use multiraft_engine::description::{Certainty, Standing};
+use multiraft_engine::raft::RoleName;
 use multiraft_engine::types::Index;
 
 use super::elections::Promise;
@@ -57,6 +58,7 @@ impl Judge {
         if new.certainty == Certainty::InDoubt && !record.is_suspected {
             return Rule::Doubt.broken(format!("n{node} is in doubt without a cause"));
         }
+        self.check_campaign_in_doubt(node, old, new)?;
         let was_sure = old.standing == Standing::Member && !old.is_in_doubt();
         if new.standing != Standing::Member || new.is_in_doubt() || was_sure {
             return Ok(());
@@ -72,6 +74,51 @@ impl Judge {
         let has_healed = record.has_forgotten && old.is_in_doubt();
         self.tally.count_if(has_healed, Situation::DoubtEnded);
         Ok(())
+    }
+
+    /// A replica in doubt may have forgotten a term that it has led, so it first learns the term of each voter.
+    fn check_campaign_in_doubt(&self, node: Node, old: View, new: View) -> Verdict {
+        let has_begun = new.role == RoleName::Candidate && new.term > old.term;
+        let voters = self.configuration_at(new.membership).voting();
+        let silent = voters - Nodes::of(node) - self.records[node].told_terms;
+        if has_begun && new.is_in_doubt() && !silent.is_empty() && !self.has_recovery() {
+            return Rule::Doubt.broken(format!(
+                "n{node} campaigns in doubt before {silent} have told their terms"
+            ));
+        }
+        Ok(())
+    }
+
+    /// A leader counts a request for a read index as an echo. Only a blank replica has clients while it is in doubt.
+    pub(super) fn check_forwarded_read(&self, node: Node) -> Verdict {
+        if self.records[node].memory.certainty == Certainty::Founding {
+            return Rule::Doubt.broken(format!("n{node} confirms a read in doubt"));
+        }
+        Ok(())
+    }
+
+    /// A committed entry after a pending removal must outlast the loss on one of the remaining voters.
+    pub(super) fn check_remaining_holders(
+        &self,
+        node: Node,
+        view: View,
+        holders: Nodes,
+    ) -> Verdict {
+        let present = self.configuration_at(view.membership);
+        let next = self.configuration_after(view.end, present, present.index);
+        let is_short = |next: &Configuration| {
+            next.index < view.commit
+                && !(present.voting() - next.voting()).is_empty()
+                && !next.voting().is_empty()
+                && !next.is_quorum(holders)
+        };
+        match next.filter(is_short) {
+            Some(next) => Rule::Doubt.broken(format!(
+                "n{node} commits entry {} with {holders}, which are no quorum of the pending {next}",
+                view.commit
+            )),
+            None => Ok(()),
+        }
     }
 
     /// The voters of a configuration, and of each later one in the log with this end.

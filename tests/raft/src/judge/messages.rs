@@ -3,7 +3,7 @@
 use multiraft_engine::block::Block;
 use multiraft_engine::raft::message::{AppendResponse, Message};
 
-use super::{Judge, Record, Situation, Verdict};
+use super::{Judge, Nodes, Record, Situation, Verdict};
 use crate::model::{Flag, Letter};
 
 impl Judge {
@@ -22,7 +22,10 @@ impl Judge {
             Message::ProposeConfChange { request, change } => {
                 self.check_barrier(from, *request, change.expected)
             }
-            Message::ReadIndex { .. } => self.check_joiner(from, "confirms a read", term),
+            Message::ReadIndex { .. } => {
+                self.check_forwarded_read(from)?;
+                self.check_joiner(from, "confirms a read", term)
+            }
             Message::BarrierRequest { nonce } => {
                 self.on_barrier_requested(from, *nonce, letter.origin.step);
                 Ok(())
@@ -87,7 +90,10 @@ impl Judge {
         self.count_encounter(letter.to, &letter.envelope, now);
         let (from, term, commit) = (letter.from, letter.envelope.term, self.commit());
         let Record {
-            memory, offered, ..
+            memory,
+            offered,
+            told_terms,
+            ..
         } = &mut self.records[letter.to];
         match &letter.envelope.message {
             Message::RequestVote(_) => self.on_vote_requested(letter.to, from, term),
@@ -95,6 +101,7 @@ impl Judge {
                 nonce,
                 index: Some(index),
             } => self.on_barrier(letter.to, *nonce, (term, *index)),
+            Message::DoubtResponse { .. } => *told_terms = *told_terms | Nodes::of(from),
             Message::InstallSnapshot { snapshot } => *offered = snapshot.index.max(*offered),
             Message::AppendEntries {
                 prev_index, blocks, ..

@@ -27,6 +27,9 @@ pub fn node_of(id: NodeId) -> Node {
 pub struct Nodes(u32);
 
 impl Nodes {
+    /// The empty set.
+    pub const NONE: Self = Self(0);
+
     /// The set with only this node.
     pub fn of(node: Node) -> Self {
         Self(1 << node)

@@ -4,8 +4,8 @@ use multiraft_engine::description::{Certainty, Standing};
 use multiraft_engine::raft::{Group, RoleName};
 use multiraft_engine::types::{Index, NodeId, Term};
 
-use super::End;
 use super::elections::Promise;
+use super::{End, Nodes};
 use crate::model::Replica;
 
 /// A replica in memory, or on its disk.
@@ -121,6 +121,8 @@ pub(crate) struct Record {
     pub(super) is_wiped: bool,
     /// It has been given a cause for doubt.
     pub(super) is_suspected: bool,
+    /// The nodes that have responded to a question of its process in doubt.
+    pub(super) told_terms: Nodes,
     /// It has gone back to an earlier state, and has not stored the end of its doubt.
     pub(super) has_forgotten: bool,
     pub(super) is_dead: bool,
@@ -157,6 +159,7 @@ impl Record {
         incarnation: 0,
         is_wiped: false,
         is_suspected: false,
+        told_terms: Nodes::NONE,
         has_forgotten: false,
         is_dead: false,
         is_set_aside: false,
