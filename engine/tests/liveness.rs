@@ -257,3 +257,17 @@ fn a_witness_is_added_only_on_a_repeated_request() {
     hear(&mut group, 4, Term(3), request);
     assert_eq!(group.log().last(), Index(11));
 }
+
+/// A leader that has lost its state has no snapshot for a peer that begins at the first entry.
+#[test]
+fn a_declined_snapshot_does_not_restart_the_probe_at_the_first_entry() {
+    let mut group = replica([Voter; 3]);
+    promote(&mut group, RoleName::Leader);
+    let next_of_third = |group: &Group| {
+        let mut peers = group.progress();
+        peers.find_map(|(node, peer)| (node == id(3)).then_some((peer.matched, peer.next)))
+    };
+    assert_eq!(next_of_third(&group), Some((Index::ZERO, Index(10))));
+    group.step(message_from(3, Term(3), accepted(0)));
+    assert_eq!(next_of_third(&group), Some((Index::ZERO, Index(10))));
+}
