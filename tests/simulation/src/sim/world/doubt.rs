@@ -16,7 +16,12 @@ const NOTE_TICKS: u64 = 5;
 
 impl World {
     /// Passes a note ahead of a frame, if one is due. The first note between two processes lists the sender's groups.
+    ///
+    /// Half of the runs with volumes pass none. Their copies stand for those that are too recent for a stamp to reveal them.
     pub(super) fn pass_note(&mut self, from: NodeId, to: NodeId) {
+        if self.volumes.is_some() && self.plan.seed.is_multiple_of(2) {
+            return;
+        }
         let (tick, incarnation) = (self.tick, self.node(from).incarnation);
         let receiver = self.node(to).process.as_ref();
         let receiver = receiver.map(|process| Arc::clone(&process.supervision));
