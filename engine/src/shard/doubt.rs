@@ -52,11 +52,8 @@ impl<P, R> Turn<P, R> {
     /// Returns how long a blank sole voter listens: until the node's former peers have had the time to connect. If a peer has such a
     /// group, that group gets the whole time to reach the replica.
     fn ticks_to_listen(&self, group: GroupId) -> u32 {
-        let whole = self
-            .config
-            .listen
-            .as_nanos()
-            .div_ceil(self.config.tick.as_nanos());
+        let delay = self.config.sole_founder_delay.as_nanos();
+        let whole = delay.div_ceil(self.config.tick.as_nanos());
         let whole = u32::try_from(whole).unwrap_or(u32::MAX);
         if self.supervision.meetings.is_listed(group) {
             return whole;
