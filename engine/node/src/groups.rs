@@ -54,8 +54,10 @@ impl<M: StateMachine> Node<M> {
     /// it is a voter again.
     ///
     /// The first group of some nodes elects a leader only when all of them run, because a new node cannot tell itself from a wiped one.
-    /// Later groups among these nodes need a majority. Acknowledged commands can be lost if all `members` are wiped, or the only one:
-    /// they then start the group again, empty.
+    /// Later groups among these nodes need a majority. A sole voter leads only when its node has run for 3 s.
+    ///
+    /// Acknowledged commands can be lost if all `members` are wiped, and no later member reaches them in time. They then start the
+    /// group again, empty.
     ///
     /// # Errors
     /// The members are invalid or omit this node, or the log cannot be written. A node that has left the group gets
