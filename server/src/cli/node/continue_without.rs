@@ -40,7 +40,7 @@ pub(super) async fn continue_without(args: ContinueWithout) -> Result<(), Failur
     let (options, absent) = (args.connection.options(), nodes_phrase(&node_ids));
     let mut survey = Survey::of(&options).await?;
     ask_peers(&mut survey, node_ids[0], &options).await;
-    let risk = format!("acknowledged writes that remain only on {absent} are lost");
+    let risk = format!("a group that continues loses the writes that remain only on {absent}");
     consent::ask(WHAT, &[risk].into())?;
     let mut continued = BTreeSet::new();
     for client in &survey.clients {
