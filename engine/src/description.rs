@@ -3,8 +3,7 @@
 //! At startup, a node restores each replica from that replica's description.
 //!
 //! ```text
-//! u8 version | u8 standing | u8 is witness | u8 is exporting | u8 certainty | u32 rollbacks
-//! barrier:  u8 flag | u64 term, u64 index, if set
+//! u8 version | u8 standing | u8 is witness | u8 stop | u8 certainty | u32 rollbacks
 //! rejoin:   u8 flag | the role and the address, if set
 //! the lineage | the membership
 //! ```
@@ -22,7 +21,7 @@ use crate::raft::membership::{
     Member, Membership, MembershipError, put_member, put_option, take_flag, take_member,
     take_option,
 };
-use crate::types::{Index, NodeId, Term};
+use crate::types::NodeId;
 
 const ENCODING_VERSION: u8 = 2;
 
@@ -42,10 +41,10 @@ pub enum Standing {
     ///
     /// The term and the vote keep the node from voting twice in one term if it joins again.
     Left,
-    /// The replica is quarantined: a log repair may have erased votes or entries that it acknowledged.
+    /// A log repair has discarded the replica's entries. It waits for a leader's snapshot, like a joining replica.
     ///
-    /// Its term, vote and membership are the last readable ones, and may be outdated. It counts for no quorum until the group has
-    /// removed it and it has joined again.
+    /// Its term, vote and membership are the last readable ones, and may be outdated. Its state stays until that snapshot replaces
+    /// it, because it may be the last copy of a write.
     Quarantined,
 }
 
@@ -67,7 +66,7 @@ impl Standing {
     }
 }
 
-/// Whether a member remembers all its votes and acknowledged entries (`raft/extensions/doubt.rs`).
+/// Whether a replica remembers all its votes and acknowledged entries (`raft/extensions/doubt.rs`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Certainty {
     /// It remembers them.
@@ -76,6 +75,8 @@ pub enum Certainty {
     Founding,
     /// Its log was cut, or its node has gone back to an older copy of its data.
     InDoubt,
+    /// It has begun without a log in a running group: by a join, or after a wipe or a repair.
+    Newcomer,
 }
 
 impl Certainty {
@@ -84,15 +85,40 @@ impl Certainty {
             Self::Sure => 1,
             Self::Founding => 2,
             Self::InDoubt => 3,
+            Self::Newcomer => 4,
         }
     }
 
     fn from_code(code: u8) -> Result<Self, MembershipError> {
-        [Self::Sure, Self::Founding, Self::InDoubt]
+        [Self::Sure, Self::Founding, Self::InDoubt, Self::Newcomer]
             .into_iter()
             .find(|certainty| certainty.code() == code)
             .ok_or(MembershipError::Malformed)
     }
+}
+
+/// The reason why a replica has stopped, and has applied its uncommitted entries for an export.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stop {
+    /// It is deleted after the export.
+    Exporting,
+    /// A quorum recovery has left it out. Another recovery may continue with it.
+    Outcast,
+}
+
+fn stop_code(stop: Option<Stop>) -> u8 {
+    match stop {
+        None => 0,
+        Some(Stop::Exporting) => 1,
+        Some(Stop::Outcast) => 2,
+    }
+}
+
+fn stop_from_code(code: u8) -> Result<Option<Stop>, MembershipError> {
+    [None, Some(Stop::Exporting), Some(Stop::Outcast)]
+        .into_iter()
+        .find(|stop| stop_code(*stop) == code)
+        .ok_or(MembershipError::Malformed)
 }
 
 /// The metadata of a replica, as the node's log stores it.
@@ -109,12 +135,10 @@ pub struct Description {
     pub membership: Membership,
     /// The marks by which the replica compares its log with a peer's.
     pub lineage: Lineage,
-    /// The barrier of a joining witness, which must survive a restart (`raft/extensions/barrier.rs`).
-    pub barrier: Option<(Term, Index)>,
     /// The role and address with which the replica joins its group again after a loss of data. A restart resumes that rejoin.
     pub rejoin_target: Option<Member>,
-    /// Whether the replica is stopped until its data has been saved to a file. It is deleted afterwards.
-    pub is_exporting: bool,
+    /// Set if the replica is stopped until its data has been saved to a file.
+    pub stop: Option<Stop>,
     /// Whether the replica remembers all its promises.
     pub certainty: Certainty,
     /// The node's [count of rollbacks](crate::meetings::Meetings::rollbacks) for which `certainty` holds.
@@ -124,15 +148,18 @@ pub struct Description {
 impl Description {
     /// Returns the description of a replica that is no witness, and has nothing stored besides its membership.
     pub fn new(standing: Standing, membership: Membership) -> Self {
+        let certainty = match standing {
+            Standing::Member | Standing::Left => Certainty::Sure,
+            Standing::Joining | Standing::Quarantined => Certainty::Newcomer,
+        };
         Self {
             standing,
             is_witness: false,
             membership,
             lineage: Lineage::default(),
-            barrier: None,
             rejoin_target: None,
-            is_exporting: false,
-            certainty: Certainty::Sure,
+            stop: None,
+            certainty,
             rollbacks: 0,
         }
     }
@@ -165,13 +192,9 @@ impl Description {
         out.put_u8(ENCODING_VERSION);
         out.put_u8(self.standing.code());
         out.put_u8(self.is_witness.into());
-        out.put_u8(self.is_exporting.into());
+        out.put_u8(stop_code(self.stop));
         out.put_u8(self.certainty.code());
         out.put_u32_le(self.rollbacks);
-        put_option(&mut out, self.barrier, |out, (term, index)| {
-            out.put_u64_le(term.0);
-            out.put_u64_le(index.0);
-        });
         put_option(&mut out, self.rejoin_target.as_ref(), put_member);
         self.lineage.put(&mut out);
         out.put_slice(&self.membership.encode());
@@ -189,15 +212,9 @@ impl Description {
         Ok(Self {
             standing: Standing::from_code(bytes.try_get_u8()?)?,
             is_witness: take_flag(&mut bytes)?,
-            is_exporting: take_flag(&mut bytes)?,
+            stop: stop_from_code(bytes.try_get_u8()?)?,
             certainty: Certainty::from_code(bytes.try_get_u8()?)?,
             rollbacks: bytes.try_get_u32_le()?,
-            barrier: take_option(&mut bytes, |bytes| {
-                Ok((
-                    Term(bytes.try_get_u64_le()?),
-                    Index(bytes.try_get_u64_le()?),
-                ))
-            })?,
             rejoin_target: take_option(&mut bytes, take_member)?,
             lineage: Lineage::take(&mut bytes)?,
             membership: Membership::decode(bytes)?,

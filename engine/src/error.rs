@@ -10,7 +10,7 @@ use crate::raft::membership::{DataMembers, MembershipError};
 use crate::raft::message::JoinRefusal;
 use crate::snapshot::SnapshotError;
 use crate::traits::LogError;
-use crate::types::GroupId;
+use crate::types::{GroupId, NodeId};
 
 /// Why a node has stopped serving. It serves again only after a restart.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -154,6 +154,12 @@ pub enum BootstrapError {
     /// The group already exists on this node with different members.
     #[error("group {0} runs here with another membership")]
     Exists(GroupId),
+    /// That node knows the group with other initial members, or has left it. This node's blank replica never founds the group, and
+    /// leaves when a quorum has told it that it is no member.
+    #[error(
+        "node {1} knows group {0} with other initial members, or has left it: join the group instead, or use another group id"
+    )]
+    ExistsElsewhere(GroupId, NodeId),
     /// This node has left the group. Bootstrapping it again would discard the votes and acknowledgements that this node gave.
     #[error("this node has left group {0}: join it instead, or use another group id")]
     HasLeft(GroupId),

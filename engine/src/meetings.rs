@@ -186,7 +186,7 @@ impl Meetings {
     }
 
     /// Returns the record that a stopping node writes, unless the log has it.
-    pub(crate) fn write_at_shutdown(&self) -> Option<Bytes> {
+    pub fn write_at_shutdown(&self) -> Option<Bytes> {
         self.state.lock().changed_record()
     }
 

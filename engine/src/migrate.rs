@@ -20,7 +20,7 @@
 //! |---|---|---|
 //! | `founders` | 0.3.0 | The two digests |
 //! | `rejoin` | 0.3.0 | The host name of the rejoin target, whose role and port are those of the record |
-//! | `history` | 0.4.0 | The founding, the barrier's index and term, three zeros, and four numbers for each mark |
+//! | `history` | 0.4.0 | The founding, five unused numbers, and four numbers for each mark |
 //! | `exporting` | 0.5.0 | None |
 #![cfg_attr(
     not(test),
@@ -31,7 +31,7 @@ use std::collections::BTreeMap;
 
 use bytes::Buf;
 
-use crate::description::{Certainty, Description, Standing};
+use crate::description::{Description, Standing, Stop};
 use crate::raft::extensions::formats::{Announcement, Formats};
 use crate::raft::extensions::lineage::{Lineage, MAX_MARKS, Mark};
 use crate::raft::membership::{
@@ -51,17 +51,13 @@ pub(crate) fn description(encoded: &[u8]) -> Result<Description, MembershipError
     };
     let (membership, notes) = membership_with_notes(membership)?;
     let history = notes.text("history ").and_then(parse_history);
-    let (lineage, barrier) = history.unwrap_or_default();
+    let standing_code = standing & !WITNESS;
     Ok(Description {
-        standing: Standing::from_code(standing & !WITNESS)?,
         is_witness: standing & WITNESS != 0,
-        membership,
-        lineage,
-        barrier,
+        lineage: history.unwrap_or_default(),
         rejoin_target: notes.member("rejoin "),
-        is_exporting: notes.member("exporting ").is_some(),
-        certainty: Certainty::Sure,
-        rollbacks: 0,
+        stop: notes.member("exporting ").map(|_| Stop::Exporting),
+        ..Description::new(Standing::from_code(standing_code)?, membership)
     })
 }
 
@@ -163,13 +159,13 @@ fn parse_digests(text: &str) -> Option<Digests> {
     })
 }
 
-/// Returns the lineage and the barrier in the text of a history note.
-fn parse_history(text: &str) -> Option<(Lineage, Option<(Term, Index)>)> {
+/// Returns the lineage in the text of a history note.
+fn parse_history(text: &str) -> Option<Lineage> {
     let numbers = text
         .split(' ')
         .map(|word| u64::from_str_radix(word, 16).ok());
     let numbers: Vec<u64> = numbers.collect::<Option<_>>()?;
-    let (&[founding, barrier_index, barrier_term, _, _, _], marks) = numbers.split_first_chunk()?;
+    let (&[founding, _, _, _, _, _], marks) = numbers.split_first_chunk()?;
     let marks = marks.as_chunks().0.iter().take(MAX_MARKS);
     let marks = marks.map(|&[term, first_index, previous_term, random]| {
         Some(Mark {
@@ -181,12 +177,10 @@ fn parse_history(text: &str) -> Option<(Lineage, Option<(Term, Index)>)> {
     });
     let mut marks: Vec<Mark> = marks.collect::<Option<_>>()?;
     marks.sort_by_key(|mark| mark.term); // release 0.5.0 has stored the newest 16 marks first
-    let lineage = Lineage {
+    Some(Lineage {
         founding: u32::try_from(founding).ok(), // `u64::MAX` stands for an unknown founding
         marks: marks.into(),
-    };
-    let barrier = (barrier_index > 0).then_some((Term(barrier_term), Index(barrier_index)));
-    Some((lineage, barrier))
+    })
 }
 
 #[cfg(test)]

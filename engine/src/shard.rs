@@ -113,7 +113,7 @@ pub struct Shard<P, R> {
     /// The initial writes of the replicas that this turn has created, each with the callback of its bootstrap call, if any.
     creation_writes: Vec<(GroupWrite, Option<BootstrapReply>)>,
     /// The callbacks of this turn's bootstrap calls for groups that already exist.
-    repeated_bootstraps: Vec<BootstrapReply>,
+    repeated_bootstraps: Vec<(GroupId, BootstrapReply)>,
     /// This turn's writes that remove groups from the log.
     removal_writes: Vec<GroupWrite>,
     /// The node record that this turn writes.

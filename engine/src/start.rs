@@ -134,8 +134,8 @@ pub fn load<M: StateMachine>(
     let (compacted_index, _term) = stored.compacted;
     let has_log = !stored.terms.is_empty() || compacted_index > Index::ZERO;
     if description.standing == Standing::Quarantined && !has_log {
-        // The replica has lost its log, and must rejoin its group. Its state and snapshots are kept until the group continues
-        // without it, because they may be the only remaining copy.
+        // The replica has lost its log, and waits for a leader's snapshot. Its state and snapshots are kept until then,
+        // because they may be the only remaining copy.
         return Ok(Loaded {
             description,
             applied: Index::ZERO,

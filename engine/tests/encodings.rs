@@ -62,6 +62,7 @@ fn change() -> impl Strategy<Value = ConfChange> {
         node().prop_map(Change::Witness),
         node().prop_map(Change::Remove),
         node().prop_map(Change::Update),
+        node().prop_map(Change::Replace),
     ];
     let transition = prop_oneof![
         Just(Transition::Auto),

@@ -245,6 +245,7 @@ fn a_restarted_leader_commits_only_when_it_has_read_its_unapplied_entries() {
 fn a_witness_is_added_only_on_a_repeated_request() {
     let mut group = leader([Voter; 3]);
     let request = Message::Join(Box::new(JoinRequest {
+        doubt: None,
         node: id(4),
         incarnation: 0,
         member: member(4, Witness),

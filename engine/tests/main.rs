@@ -5,9 +5,9 @@
     reason = "a test may stop where it stands"
 )]
 
-mod barrier;
 mod encodings;
 mod extremes;
 mod liveness;
+mod newcomers;
 mod replica;
 mod restore;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use multiraft_engine::description::{Description, Standing};
+use multiraft_engine::description::{Certainty, Description, Standing};
 use multiraft_engine::raft::effects::{Input, Snapshot};
 use multiraft_engine::raft::incarnation::Identity;
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
@@ -101,9 +101,12 @@ fn proposals_are_forwarded_in_messages_of_bounded_size() {
 fn a_term_that_no_election_has_led_to_is_not_carried_into_the_group() {
     let last = Term(u64::MAX - 1);
     let group = restored_in(last, Standing::Member, Index(2));
-    assert!(group.is_quarantined(), "it says nothing, and joins anew");
-    assert_eq!(group.term(), Term::ZERO);
-    assert!(!restored(Standing::Member, Index(2)).is_quarantined());
+    assert_eq!(group.certainty(), Certainty::InDoubt);
+    assert_eq!(group.term(), group.log().last_term());
+    assert_eq!(
+        restored(Standing::Member, Index(2)).certainty(),
+        Certainty::Sure
+    );
 }
 
 /// Found by simulation: seed 1388 of 20,000 ticks. See [`Group::restore`].

@@ -1,6 +1,6 @@
 //! Runs `log repair`, which lets a stopped node with a damaged log start again.
 //!
-//! The command *quarantines* the replicas that may have lost data: it marks them as lost, so that they must rejoin their groups.
+//! The command *quarantines* the replicas that may have lost data: it marks them as lost, so that they wait for a leader's snapshot.
 //! The node then starts with its other replicas intact. Without `--quarantine`, the command only reports the damage.
 
 use std::cell::RefCell;

@@ -51,10 +51,10 @@ impl<M: StateMachine> Node<M> {
     ///
     /// A *wiped* node is one that has lost its data directory. The other members detect that, and count the node again only after it
     /// has rejoined the group. This call starts the rejoin, which needs a quorum of the other voters. Reads on the wiped node fail until
-    /// it is a voter again.
+    /// it has caught up.
     ///
     /// The first group of some nodes elects a leader only when all of them run, because a new node cannot tell itself from a wiped one.
-    /// Later groups among these nodes need a majority. A sole voter leads only when its node has run for 3 s.
+    /// Later groups among these nodes need a majority. A sole voter leads only when its node has run for 3 s, and the call waits for that.
     ///
     /// Acknowledged commands can be lost if all `members` are wiped, and no later member reaches them in time. They then start the
     /// group again, empty.
@@ -62,7 +62,8 @@ impl<M: StateMachine> Node<M> {
     /// # Errors
     /// The members are invalid or omit this node, or the log cannot be written. A node that has left the group gets
     /// [`BootstrapError::HasLeft`], and can only [join](Self::join) it. So can a wiped node whose state machine has kept its state
-    /// of the group, which gets [`BootstrapError::HasState`].
+    /// of the group, which gets [`BootstrapError::HasState`], and a node whose peer knows the group with other initial members, which gets
+    /// [`BootstrapError::ExistsElsewhere`].
     pub async fn create<A: AsRef<str>>(
         &self,
         group: u32,

@@ -54,17 +54,15 @@ impl<M: StateMachine> Drop for MembershipCall<'_, M> {
 }
 
 impl<M: StateMachine> Host<M> {
-    /// Creates a new group. Every initial member must get the same call. Returns when the group is durable on this node.
+    /// Creates a new group. Every initial member must get the same call. Returns when the group is durable on this node, and the
+    /// other voters have had half a second to report that it exists already.
     /// A repeated call has no effect while this node is a member, even if the membership has changed since.
     ///
     /// A node that has lost its data may repeat the call too, and then starts with an empty replica. Each data directory has a
     /// random id, which the other members record. They notice that the id has changed, so the empty replica does not count towards
     /// the quorum until it has rejoined.
     ///
-    /// Two kinds of member cannot notice the change: nodes that have lost their own data, and members that never recorded the old ids. If
-    /// such members form a majority, they may elect a leader before any other member contacts them. Committed entries can then be lost.
-    ///
-    /// To avoid this risk, give a node that has lost its data a new node id.
+    /// Committed entries can be lost if all initial voters have lost their data, and no other member reaches them in time.
     ///
     /// # Errors
     /// See [`BootstrapError`]. The state machine must not already hold data for a new group.

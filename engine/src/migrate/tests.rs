@@ -1,6 +1,6 @@
 //! The samples are bytes that release 0.5.0 has encoded. They never change.
 
-use crate::description::{Description, Standing};
+use crate::description::{Description, Standing, Stop};
 use crate::raft::conf_change::{Change, ConfChange, Transition};
 use crate::raft::extensions::formats::{Announcement, Formats};
 use crate::raft::extensions::lineage::{Lineage, Mark};
@@ -84,12 +84,11 @@ fn descriptions() -> [(&'static str, Description); 9] {
     let all = Description {
         lineage: lineage(Some(7), 2),
         rejoin_target: rejoin_target.clone(),
-        is_exporting: true,
+        stop: Some(Stop::Exporting),
         ..Description::new(Standing::Quarantined, joint)
     };
     let witness = Description {
         is_witness: true,
-        barrier: Some((Term(3), Index(12))),
         ..of(Standing::Joining)
     };
     let with_lineage = |lineage| Description {
@@ -112,7 +111,7 @@ fn descriptions() -> [(&'static str, Description); 9] {
         (
             "export",
             Description {
-                is_exporting: true,
+                stop: Some(Stop::Exporting),
                 ..of(Standing::Member)
             },
         ),

@@ -14,9 +14,7 @@
 //!
 //! These additions to the Raft paper appear below:
 //!
-//! - A *joining* replica is a new member that has not received the group's state yet. It first asks the group for a *barrier*: a term
-//!   and a log index, normally the leader's term and commit index. The replica refuses any candidate whose log or applied configuration
-//!   is older than the barrier (`extensions/barrier.rs`).
+//! - The vote of a replica [in doubt](super::extensions::doubt) counts only together with those of all other voters.
 //! - A *quorum recovery* lets an operator restart a group that has lost its quorum, with only the members that remain (the
 //!   *survivors*).
 //! - With lease reads, each response to the leader is a *promise*: the follower grants no vote during the next election timeout.
@@ -24,7 +22,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::lifecycle::Leads;
-use super::message::{Message, VoteRequest};
+use super::message::{DoubtMark, Message, VoteRequest};
 use super::quorum::{VoteResult, joint_vote};
 use super::{Group, Role};
 use crate::types::{Index, NodeId, Term};
@@ -34,8 +32,8 @@ use crate::types::{Index, NodeId, Term};
 pub struct Candidate {
     /// Whether each voter that has responded has granted its vote.
     pub(super) votes: BTreeMap<NodeId, bool>,
-    /// The voters that have responded [in doubt](super::extensions::doubt), each with the nonce of its doubt.
-    pub(super) doubts: BTreeMap<NodeId, u64>,
+    /// The voters that have responded [in doubt](super::extensions::doubt).
+    pub(super) doubts: BTreeMap<NodeId, DoubtMark>,
     /// Whether the candidate's own vote has been attached to a disk write. The vote counts only when that write is durable.
     ///
     /// In an election, the write stores the vote. In a pre-vote, the vote is not stored, but it still waits for all earlier writes.
@@ -178,12 +176,12 @@ impl Group {
     /// Responds whether this replica would vote for the candidate in `term`. A grant changes no state (thesis §9.6).
     pub(super) fn on_pre_vote(&mut self, from: NodeId, term: Term, request: VoteRequest) {
         let is_vote_available = term > self.hard_state.term || self.is_term_vote_available_to(from);
-        let granted = is_vote_available && self.is_eligible_candidate(from, request);
+        let granted = is_vote_available && self.is_eligible_candidate(request);
         // A grant carries the term of the planned election. A refusal carries this replica's term.
         let response_term = if granted { term } else { self.hard_state.term };
         self.send_in_term(from, response_term, Message::PreVoteResponse { granted });
         if !granted {
-            self.on_vote_refused(from, request);
+            self.maybe_send_commit_notice(from, request.configuration);
         }
         // If the leader is down and there are at most three voters, the next leader can only be the sender or this replica.
         let has_no_other_successor =
@@ -195,8 +193,7 @@ impl Group {
 
     /// Grants at most one vote per term, and only to a log that is at least as up to date as this one (Raft §5.2, §5.4.1).
     pub(super) fn on_request_vote(&mut self, from: NodeId, request: VoteRequest) {
-        let may_vote =
-            self.is_term_vote_available_to(from) && self.is_eligible_candidate(from, request);
+        let may_vote = self.is_term_vote_available_to(from) && self.is_eligible_candidate(request);
         // A promise to a leader forbids the vote, unless that leader has asked for the election (`transfer`).
         let granted = may_vote && (request.transfer || !self.has_lease_promise());
         if granted {
@@ -215,7 +212,7 @@ impl Group {
         };
         self.send_when_durable(from, response);
         if !granted {
-            self.on_vote_refused(from, request);
+            self.maybe_send_commit_notice(from, request.configuration);
         }
         // A candidate cannot win if it lacks entries and needs this replica's vote. This replica then campaigns at once, instead of
         // waiting for its timeout. Otherwise:
@@ -236,42 +233,17 @@ impl Group {
 
     /// Whether this replica may vote for the candidate, apart from the rule of one vote per term.
     ///
-    /// The three checks, in order:
-    ///
-    /// 1. This replica may vote at all. A replica whose disk was wiped may have forgotten entries. It learns of the wipe from a
-    ///    membership that lists its node with another *incarnation* (id of the data directory). It then votes only for a candidate that
-    ///    has applied a newer membership than that one.
-    /// 2. The candidate's configuration is recent enough:
-    ///    - A joining replica requires that the index of that configuration has reached the barrier.
-    ///    - Any other replica refuses a candidate only if the candidate's configuration is older than the replica's, and the replica's
-    ///      configuration does not list the candidate as a voter.
-    /// 3. The candidate's log is up to date (Raft §5.4.1).
-    fn is_eligible_candidate(&self, candidate: NodeId, request: VoteRequest) -> bool {
-        self.own_incarnation_may_vote(request)
-            && self.accepts_candidate_configuration(candidate, request.configuration)
+    /// A replica that knows of another [incarnation](super::extensions::incarnation) of its node votes only in a newer configuration.
+    /// A quarantined replica takes no snapshot before a commit, so a leader that needs its vote could never commit.
+    fn is_eligible_candidate(&self, request: VoteRequest) -> bool {
+        !self.is_quarantined()
+            && self.own_incarnation_may_vote(request)
             && self.is_candidate_up_to_date(request)
     }
 
     /// Whether a candidate's log is at least as up to date as this replica's: by last term, then by length (Raft §5.4.1).
-    ///
-    /// A joining replica has no log, so it compares the candidate's log with its barrier instead.
-    /// The barrier's term is compared too, because a quorum recovery may have put another entry at the same index.
     fn is_candidate_up_to_date(&self, request: VoteRequest) -> bool {
-        let own = (self.log.last_term(), self.log.last());
-        (request.last_term, request.last_index) >= self.barrier().unwrap_or(own)
-    }
-
-    /// Exchanges missing information with a candidate that this replica has refused.
-    ///
-    /// A joining replica asks the candidate for a barrier, because the candidate may be its only contact with the group.
-    ///
-    /// If a configuration change has removed this replica from the voters, the candidate may not know that the change is committed.
-    /// The replica then sends its commit index, so that the candidate applies the change.
-    fn on_vote_refused(&mut self, candidate: NodeId, request: VoteRequest) {
-        if self.must_join() {
-            self.request_barrier([candidate]);
-        }
-        self.maybe_send_commit_notice(candidate, request.configuration);
+        (request.last_term, request.last_index) >= (self.log.last_term(), self.log.last())
     }
 
     /// Whether this replica may still vote for the candidate in the current term: it has voted for that candidate, or it has neither

@@ -52,6 +52,8 @@ pub enum Change {
     Remove(NodeId),
     /// Keeps the member's role. Only its address, or its entry in [`ConfChange::incarnations`] or [`ConfChange::formats`], changes.
     Update(NodeId),
+    /// Like `Update`, but the entry in [`ConfChange::incarnations`] replaces the recorded one. A leader does this for a wiped member.
+    Replace(NodeId),
 }
 
 impl Change {
@@ -62,7 +64,8 @@ impl Change {
             | Self::Learner(id)
             | Self::Witness(id)
             | Self::Remove(id)
-            | Self::Update(id) => id,
+            | Self::Update(id)
+            | Self::Replace(id) => id,
         }
     }
 }
@@ -96,7 +99,7 @@ pub struct ConfChange {
     /// The addresses of new and moved members.
     pub addresses: BTreeMap<NodeId, PeerAddress>,
     /// The members' incarnations to record. An incarnation is the random id of a node's data directory, so it reveals a lost disk.
-    /// A recorded incarnation changes only if its member leaves and joins again.
+    /// A recorded incarnation changes only by [`Change::Replace`], or if its member leaves and joins again.
     pub incarnations: BTreeMap<NodeId, u64>,
     /// The command formats that members announce. Only members whose format has changed are listed.
     pub formats: BTreeMap<NodeId, Announcement>,

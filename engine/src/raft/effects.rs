@@ -237,6 +237,9 @@ pub struct Effects {
     pub awaited: Vec<NodeId>,
     /// The reason why the group has refused this node's request to join.
     pub join_refused: Option<JoinRefusal>,
+    /// Set if the group exists with other initial members than this blank replica's, and lists this node. The value is that group's
+    /// membership. The driver replaces the replica with a joining one.
+    pub joins: Option<Box<Membership>>,
     /// Set if this replica has left the group or was removed from it. The value is the membership that excludes the replica.
     /// The driver deletes the replica, and keeps only its term, its vote and this membership.
     pub left: Option<Box<Membership>>,
@@ -257,6 +260,7 @@ impl Effects {
             && self.unreadable.is_none()
             && self.awaited.is_empty()
             && self.join_refused.is_none()
+            && self.joins.is_none()
             && self.left.is_none()
     }
 }

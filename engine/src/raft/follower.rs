@@ -178,16 +178,12 @@ impl Group {
         }
     }
 
-    /// Responds to a heartbeat. A response counts for a quorum, so a joining replica stays silent until it has learned the group's
-    /// commit index (its *barrier*, see [`super::extensions::barrier`]).
+    /// Responds to a heartbeat.
     ///
     /// With read leases, the response is also a promise to grant no vote during the next election timeout. The promise is not stored.
     /// Instead, a restarted replica assumes that it has made a promise if its stored term is above zero. A term must therefore be on disk
     /// before the response is sent. That is certain if the log has a durable entry. Otherwise, the response waits for the pending writes.
     fn respond_to_heartbeat(&mut self, leader: NodeId, read_round: u64) {
-        if self.awaits_barrier() {
-            return;
-        }
         let response = Message::HeartbeatResponse { read_round };
         let uses_leases = self.limits.reads != ReadMode::Index;
         if uses_leases {

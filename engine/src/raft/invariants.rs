@@ -2,6 +2,7 @@
 
 use super::progress::ProgressState;
 use super::{Group, Role};
+use crate::description::Certainty;
 
 impl Group {
     /// Returns the first invariant that does not hold.
@@ -25,14 +26,14 @@ impl Group {
                 // `applied_conf_index` is the index of the last applied configuration change. It may exceed the commit index
                 // only on a replica whose membership is newer than its log. That happens in two cases:
                 // - The replica is *joining*: it awaits its first snapshot.
-                // - The replica is *quarantined*: its disk may have lost records.
+                // - The replica is *quarantined*: a repair has discarded its log.
                 self.applied_conf_index <= log.commit().max(self.membership.index),
                 "a configuration change is applied only after it is committed",
             ),
+            (log.last_term() <= term, "no entry has a future term"),
             (
-                // A quarantined replica may have lost the record of its latest term.
-                log.last_term() <= term || self.is_quarantined(),
-                "no entry has a future term",
+                !self.must_join() || self.certainty() == Certainty::Newcomer,
+                "a replica without a log is a newcomer",
             ),
             (
                 // The term never decreases, and a written vote changes only together with the term.

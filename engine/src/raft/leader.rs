@@ -35,7 +35,6 @@ use litemap::LiteMap;
 
 use super::extensions::doubt::PeerDoubt;
 use super::extensions::joining::JoinRound;
-use super::message::JoinRequest;
 use super::progress::{Progress, Wanted};
 use super::read_index::ReadRounds;
 use super::{Group, OnRemoval, Role};
@@ -68,8 +67,6 @@ pub struct Leader {
     pub(super) recent_last_indexes: [Index; 2],
     /// The catch-up rounds of the nodes that have asked to become voters (thesis §4.2.1).
     pub(super) join_rounds: BTreeMap<NodeId, JoinRound>,
-    /// The join request of a node whose disk was wiped. It waits until the group has removed that node's former replica.
-    pub(super) pending_rejoin: Option<Box<JoinRequest>>,
     /// An upper bound for the index of any unapplied configuration change in the log.
     pub(super) pending_conf_change: Index,
     /// The survivors of a quorum recovery, until all other members are removed.
@@ -175,7 +172,6 @@ impl Group {
             doubts: LiteMap::new(),
             recent_last_indexes: [Index::ZERO; 2],
             join_rounds: BTreeMap::new(),
-            pending_rejoin: None,
             // Any entry may be a configuration change, so the next change waits until the whole log is applied. It also waits for the
             // empty entry of this term: until that entry commits, another node could be elected and commit an earlier leader's change.
             pending_conf_change: last.next(),

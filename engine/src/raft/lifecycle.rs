@@ -10,11 +10,10 @@
 //! | Event | Phases |
 //! |---|---|
 //! | The group is bootstrapped. | `Member` |
-//! | The node joins a running group. | `Joining` → `Member` |
+//! | The node joins a running group, or a repair has discarded its log. | `Joining` → `InDoubt` → `Member` |
 //! | The node leaves, and a quorum confirms its removal. | `Member` → `Deleting` → `Left` |
-//! | The disk was wiped. | `Uncounted` → `Deleting` → `Rejoining` → `AwaitingRole` → `Member` |
+//! | The disk was wiped. | `Uncounted` → `Deleting` → `Joining` → `InDoubt` → `Member` |
 //! | The log was cut, or the disk was rolled back to an older copy. | `InDoubt` → `Member` |
-//! | A repair has discarded the log. | `Quarantined` → `Deleting` → `Rejoining` → `AwaitingRole` → `Member` |
 //! | The group continues without the replica, and may lack its data. | `Outcast` or `Exporting` → `Deleting` → `Left` |
 //! | The state is unusable for a while. | `Member` → `Halted` or `Refilling` → `Member` |
 //! | The log may have diverged from other members' logs. | `Member` → `InConflict` or `Unverified` |
@@ -29,7 +28,7 @@ mod tests;
 pub(super) use self::state::Lifecycle;
 use self::state::StopReason;
 use super::Group;
-use crate::description::{Certainty, Standing};
+use crate::description::{Certainty, Standing, Stop};
 use crate::raft::membership::{Member, Membership};
 use crate::types::NodeId;
 
@@ -46,14 +45,8 @@ pub(crate) enum Phase {
     /// A *quorum recovery* has excluded the replica: after a loss of quorum, an operator has continued the group with other members
     /// only. The replica is stopped like an `Exporting` one, but another recovery may include it again.
     Outcast,
-    /// A repair has discarded the replica's log. The replica has to leave its group and join again.
-    Quarantined,
-    /// The node has created this empty replica automatically, to replace one whose disk was wiped or repaired. The replica joins its
-    /// group like a `Joining` one.
-    Rejoining,
-    /// The replica is new to a running group, and has no log. It first asks for the group's commit index, its *barrier*. It becomes a
-    /// member when it receives a snapshot that reaches the barrier. Such a snapshot includes every committed entry that an earlier
-    /// replica on this node may have acknowledged.
+    /// The replica has no log, and waits for a leader's snapshot. It is new to a running group, or a repair has discarded its log.
+    /// It is also `InDoubt`.
     Joining,
     /// The node's disk was wiped, so the replica counts for no quorum, and must join again. The group detects the wipe because it
     /// records each member's *incarnation*: the random id of the node's data directory, which a wipe changes.
@@ -73,8 +66,6 @@ pub(crate) enum Phase {
     Unverified,
     /// The replica may have forgotten a vote or an acknowledged entry ([`super::extensions::doubt`]).
     InDoubt,
-    /// The replica has rejoined and received its state. It waits to get its former role, such as voter, back.
-    AwaitingRole,
     /// The replica has its log and its state. Only its role in the configuration, such as voter or learner, limits what it may do.
     Member,
 }
@@ -82,24 +73,10 @@ pub(crate) enum Phase {
 /// What a replica may do in a phase. The rules of Raft and the replica's role in the configuration restrict it further.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Rights {
-    pub votes: Votes,
     pub leads: Leads,
     /// Whether the replica may report that it is ready for clients, or resume serving them after a failure.
     pub serves: bool,
     pub deletion: Deletion,
-}
-
-/// The candidates that can get a replica's vote.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Votes {
-    Never,
-    /// Only a candidate whose log is at least as up to date as the replica's barrier, and whose last applied configuration change is at
-    /// or after the barrier's index ([`super::extensions::barrier`]).
-    FromBarrier,
-    /// Only a candidate that has applied a newer configuration than the one that records another incarnation of this node
-    /// ([`Group::own_incarnation_may_vote`]).
-    InNewerConfiguration,
-    Yes,
 }
 
 /// Whether a replica may campaign.
@@ -130,27 +107,24 @@ impl Phase {
     #[rustfmt::skip]
     pub(crate) const fn rights(self) -> Rights {
         use Deletion::{AfterExport, AfterRemoval, Begun, OnRequest};
-        let (votes, leads, serves, deletion) = match self {
-            Self::Left | Self::Deleting    => (Votes::Never,                Leads::Never,        false, Begun),
-            Self::Exporting                => (Votes::Never,                Leads::Never,        false, AfterExport),
+        let (leads, serves, deletion) = match self {
+            Self::Left | Self::Deleting      => (Leads::Never,        false, Begun),
+            Self::Exporting                  => (Leads::Never,        false, AfterExport),
             // An outcast has no leader, so it serves only reads of its own state.
-            Self::Outcast                  => (Votes::Never,                Leads::Never,        true,  AfterExport),
-            Self::Quarantined              => (Votes::Never,                Leads::Never,        false, AfterRemoval),
-            Self::Rejoining                => (Votes::FromBarrier,          Leads::Never,        false, AfterRemoval),
-            Self::Joining                  => (Votes::FromBarrier,          Leads::Never,        false, OnRequest),
-            Self::Uncounted                => (Votes::InNewerConfiguration, Leads::Never,        false, AfterRemoval),
-            Self::Halted | Self::Refilling => (Votes::Yes,                  Leads::AsLastResort, false, AfterRemoval),
-            Self::InConflict               => (Votes::Yes,                  Leads::Yes,          false, AfterExport),
-            Self::Unverified | Self::InDoubt
-            | Self::AwaitingRole           => (Votes::Yes,                  Leads::Yes,          false, AfterRemoval),
-            Self::Member                   => (Votes::Yes,                  Leads::Yes,          true,  AfterRemoval),
+            Self::Outcast                    => (Leads::Never,        true,  AfterExport),
+            Self::Joining                    => (Leads::Never,        false, OnRequest),
+            Self::Uncounted                  => (Leads::Never,        false, AfterRemoval),
+            Self::Halted | Self::Refilling   => (Leads::AsLastResort, false, AfterRemoval),
+            Self::InConflict                 => (Leads::Yes,          false, AfterExport),
+            Self::Unverified | Self::InDoubt => (Leads::Yes,          false, AfterRemoval),
+            Self::Member                     => (Leads::Yes,          true,  AfterRemoval),
         };
-        Rights { votes, leads, serves, deletion }
+        Rights { leads, serves, deletion }
     }
 
     /// Whether this phase may be followed by `next`. A phase that follows `Deleting` or `Left` belongs to a new replica.
     pub(crate) fn may_become(self, next: Self) -> bool {
-        let starts_joining = matches!(next, Self::Joining | Self::Rejoining);
+        let starts_joining = next == Self::Joining;
         let stops_running = matches!(next, Self::Outcast | Self::Exporting | Self::Deleting);
         // `Uncounted` and all later variants are phases of a running replica with a log.
         let runs_with_log = next >= Self::Uncounted;
@@ -158,10 +132,8 @@ impl Phase {
             Self::Left => starts_joining,
             Self::Deleting => starts_joining || next == Self::Left,
             Self::Exporting => next == Self::Deleting,
-            // No snapshot can restore a lost vote or acknowledgement, so the replica never returns to a phase with a vote.
-            Self::Quarantined => stops_running,
             // `Left` is reached only through `Deleting`.
-            Self::Joining | Self::Rejoining => next != Self::Left,
+            Self::Joining => next != Self::Left,
             // Another quorum recovery may include an outcast again.
             Self::Outcast
             | Self::Uncounted
@@ -170,7 +142,6 @@ impl Phase {
             | Self::InConflict
             | Self::Unverified
             | Self::InDoubt
-            | Self::AwaitingRole
             | Self::Member => stops_running || runs_with_log,
         };
         self == next || is_allowed
@@ -186,9 +157,8 @@ impl Group {
     /// All phases other than `Member` whose condition holds, in the order of their precedence. `Deleting` and `Left` never appear,
     /// because the node tracks those two outside the Raft core.
     pub(crate) fn phases(&self) -> impl Iterator<Item = Phase> {
-        let (stop_reason, standing) = (self.lifecycle.stop_reason(), self.standing());
-        // A replica that rejoins remembers its former role, both while it is `Rejoining` and afterwards until it has that role again.
-        let seeks_former_role = self.rejoin_target().is_some();
+        let stop_reason = self.lifecycle.stop_reason();
+        let is_in_doubt = matches!(self.certainty(), Certainty::InDoubt | Certainty::Newcomer);
         let conditions = [
             (
                 Phase::Exporting,
@@ -198,12 +168,7 @@ impl Group {
                 Phase::Outcast,
                 matches!(stop_reason, Some(StopReason::Outcast)),
             ),
-            (Phase::Quarantined, standing == Standing::Quarantined),
-            (
-                Phase::Rejoining,
-                standing == Standing::Joining && seeks_former_role,
-            ),
-            (Phase::Joining, standing == Standing::Joining),
+            (Phase::Joining, self.must_join()),
             (
                 Phase::Uncounted,
                 self.report_of_other_incarnation().is_some(),
@@ -212,13 +177,12 @@ impl Group {
             (Phase::Refilling, self.log.needs_or_restores_snapshot()),
             (Phase::InConflict, self.is_stopped_by_conflict()),
             (Phase::Unverified, self.needs_export()),
-            (Phase::InDoubt, self.certainty() == Certainty::InDoubt),
-            (Phase::AwaitingRole, seeks_former_role),
+            (Phase::InDoubt, is_in_doubt),
         ];
         (conditions.into_iter()).filter_map(|(phase, applies)| applies.then_some(phase))
     }
 
-    /// Returns the replica's *standing*, a coarse form of its phase that is stored on disk. [`Standing::Quarantined`] means quarantined.
+    /// Returns the replica's *standing*, a coarse form of its phase that is stored on disk.
     pub fn standing(&self) -> Standing {
         if self.is_quarantined() {
             Standing::Quarantined
@@ -229,38 +193,32 @@ impl Group {
         }
     }
 
-    /// Whether the replica must join its group before it accepts entries: it is `Joining`, `Rejoining` or `Quarantined`.
+    /// Whether the replica has no log, and accepts no entries before its first snapshot.
     pub(crate) fn must_join(&self) -> bool {
         !self.lifecycle.is_member()
     }
 
-    /// Whether the replica accepts no entries until it has joined its group. A quarantined replica must join again, so it counts too.
+    /// Whether the replica accepts no entries until it has joined its group. A quarantined replica counts too.
     pub fn is_joining(&self) -> bool {
         self.must_join()
     }
 
-    /// Whether the replica is quarantined: it may have lost a vote or an acknowledged entry.
+    /// Whether the replica is quarantined: a repair has discarded its log, and no snapshot has replaced its state yet.
     pub fn is_quarantined(&self) -> bool {
-        self.lifecycle.quarantine().is_some()
+        self.lifecycle.is_quarantined()
     }
 
     /// Whether the group may already count this joining replica as a member, so that its node must not simply delete it.
     ///
-    /// That is possible in two cases:
+    /// That is possible in three cases:
     ///
-    /// - A leader has sent a message to the replica.
-    /// - The replica is a witness (a voter without data) and has its barrier. Such a replica asks to join at once, and is a voter as
-    ///   soon as the group has added it.
-    ///
-    /// The deletion of such a witness could block the group:
-    ///
-    /// 1. The group adds the witness, and needs it for a quorum from then on.
-    /// 2. The node deletes the witness, and creates a new one, which needs a new barrier.
-    /// 3. Only a quorum can confirm that barrier, but no quorum exists without the witness.
+    /// - The replica knows a leader.
+    /// - It is a witness, and a leader has ever treated it as a member. A witness is a voter from its addition on.
+    /// - It stands in the place of a member whose disk was wiped or repaired.
     pub fn may_count_as_member(&self) -> bool {
-        let has_heard_from_leader = self.lifecycle.leader_reported_index().is_some();
-        let is_witness_with_barrier = self.barrier_to_store().is_some();
-        has_heard_from_leader || (is_witness_with_barrier && !self.is_quarantined())
+        let is_added_witness = self.is_witness && self.lifecycle.leader_reported_index().is_some();
+        let replaces_member = self.is_quarantined() || self.rejoin_target().is_some();
+        self.leader.is_some() || is_added_witness || replaces_member
     }
 
     /// Adds nodes to which a joining or quarantined replica sends its requests. Does nothing for a member, which knows its peers.
@@ -289,6 +247,13 @@ impl Group {
     /// Enters [`Phase::Exporting`]. `membership` is stored as the last membership when the replica is deleted after the export.
     pub(crate) fn become_exporting(&mut self, membership: Membership) {
         self.stop(StopReason::Exporting(Box::new(membership)));
+    }
+
+    pub(in crate::raft) fn stop_to_store(&self) -> Option<Stop> {
+        Some(match self.lifecycle.stop_reason()? {
+            StopReason::Exporting(_) => Stop::Exporting,
+            StopReason::Outcast => Stop::Outcast,
+        })
     }
 
     /// The membership that an exporting replica records when it is deleted.
@@ -326,6 +291,7 @@ impl Group {
         if self.phase() == Phase::Outcast {
             self.lifecycle.set_stop_reason(None);
             self.lifecycle.clear_removal_notices();
+            self.history.needs_write = true;
         }
     }
 }

@@ -67,8 +67,17 @@ pub(crate) struct Sender {
     pub node: NodeId,
     pub incarnation: u64,
     pub term: Term,
-    /// The nonce with which the message was marked, if its sender is in doubt.
-    pub doubt: Option<u64>,
+    /// The doubt with which the message was marked.
+    pub doubt: Option<DoubtMark>,
+}
+
+/// What a replica in doubt tells its leader or a candidate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DoubtMark {
+    /// The random number of the doubt, which a [`Message::Barrier`] repeats.
+    pub nonce: u64,
+    /// Whether the replica is a [newcomer](crate::description::Certainty::Newcomer).
+    pub is_newcomer: bool,
 }
 
 /// A request or a response.
@@ -205,22 +214,7 @@ pub enum Message {
     /// The sender does not repeat this message. A transport that drops it must close the connection, so that the receiver notices.
     WakeUp,
 
-    // Joining and removal (`extensions/{barrier,joining,removal}.rs`)
-    /// Asks for the group's commit index, the sender's *barrier*. The sender is joining or quarantined, so its own log cannot reveal a
-    /// candidate that lacks committed entries.
-    ///
-    /// Unlike [`Message::ReadIndex`], this request does not count towards the quorum that confirms the leadership.
-    BarrierRequest {
-        /// A random number that the response repeats, by which the sender ignores responses to an earlier replica's requests.
-        nonce: u64,
-    },
-    /// The response to [`Message::BarrierRequest`], and a leader's to [`Message::InDoubt`]. The envelope has the barrier's term.
-    BarrierResponse {
-        /// The nonce of the request.
-        nonce: u64,
-        /// The barrier's index. `None` means that the sender cannot confirm one.
-        index: Option<Index>,
-    },
+    // Joining and removal (`extensions/{joining,removal}.rs`)
     /// Asks to add a node to the group, or to change its role. A follower forwards it to the leader.
     Join(Box<JoinRequest>),
     /// Refuses a [`Message::Join`]. A retry cannot succeed until the cause is removed.
@@ -247,10 +241,17 @@ pub enum Message {
     // Doubt (`extensions/doubt.rs`)
     /// A response of a replica that may have forgotten a promise.
     InDoubt {
-        /// The random number of the sender's doubt, which a [`Message::BarrierResponse`] repeats.
-        nonce: u64,
+        /// The sender's doubt.
+        mark: DoubtMark,
         /// A response that [counts for a quorum](Message::counts_for_quorum).
         response: Box<Self>,
+    },
+    /// A leader's response to [`Message::InDoubt`]. It names the entry whose commit ends the doubt.
+    Barrier {
+        /// The random number of the doubt.
+        nonce: u64,
+        /// The entry's index. The envelope has its term.
+        index: Index,
     },
     /// Asks a voter for its term, and whether the group has begun there.
     DoubtRequest {
@@ -277,6 +278,8 @@ pub enum Presence {
     Begun,
     /// Its replica has other initial members than the one that asks, or has left the group.
     OtherFounding,
+    /// Its replica has other initial members, has begun, and lists the node that asks.
+    OtherFoundingWithAsker,
 }
 
 /// The sender's membership and the summary of its log, which the receiver compares with its own.
@@ -299,6 +302,8 @@ pub struct JoinRequest {
     pub incarnation: u64,
     /// The requested role, and the node's address.
     pub member: Member,
+    /// The replica's doubt, if it has one.
+    pub doubt: Option<DoubtMark>,
 }
 
 /// The reason why a node cannot join a group.
@@ -330,9 +335,8 @@ pub struct VoteRequest {
     pub last_term: Term,
     /// Whether the leader has requested this election (thesis §3.10). Voters then respond even though their leader is alive.
     pub transfer: bool,
-    /// The index of the last configuration change that the candidate has applied. A voter may refuse a candidate whose configuration is
-    /// outdated, above all if the voter is new to the group (`raft/extensions/barrier.rs`) or its disk was wiped
-    /// (`raft/extensions/incarnation.rs`).
+    /// The index of the last configuration change that the candidate has applied. A voter whose disk was wiped refuses a
+    /// candidate whose configuration is outdated (`raft/extensions/incarnation.rs`).
     pub configuration: Index,
 }
 

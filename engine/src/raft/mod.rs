@@ -38,7 +38,7 @@
 //! - A **witness** is a member that votes but stores no data.
 //! - A **joining** replica is new to a running group, and waits for the leader's snapshot.
 //! - A replica **in doubt** may have forgotten votes or entries. It counts only together with all other voters.
-//! - A **quarantined** replica has lost its log in a repair. It takes no part in Raft until it has rejoined.
+//! - A **quarantined** replica has lost its log in a repair, and waits for a snapshot too. Both are in doubt.
 //! - Each group has a **preferred leader**, which its id selects. This spreads the leaders of many groups over the nodes.
 
 pub mod candidate;
@@ -124,7 +124,7 @@ pub struct Group {
     /// The term and the vote. The term never falls, and a vote that was cast changes only with the term. This field's commit index may
     /// lag behind the current one, which is in `log`.
     hard_state: HardState,
-    /// The last entry's term never exceeds the current term, unless the disk has lost the stored term.
+    /// The last entry's term never exceeds the current term.
     log: RaftLog,
     role: Role,
     /// The leader of the current term, if it is known. It is this node exactly if the role is `Leader`.
@@ -166,9 +166,9 @@ pub struct Group {
     effects: Option<Box<Effects>>,
 
     // Extensions
-    /// The state of joining, leaving and quarantine.
+    /// The state of joining and leaving.
     lifecycle: Lifecycle,
-    /// Set while the replica may have forgotten a vote or an acknowledged entry. Only a member can be in doubt.
+    /// Set while the replica may have forgotten a vote or an acknowledged entry.
     doubt: Option<Box<Doubt>>,
     /// The data that detects a diverged copy of the group, such as one that was bootstrapped twice.
     history: History,
@@ -291,7 +291,6 @@ impl Group {
             self.maybe_commit(); // the unscanned entries may all be applied now
         }
         self.maybe_leave_joint();
-        self.add_wiped_node_again(); // a node with a wiped disk is removed and added again; its removal may have just been applied
         self.advance_recovery(); // continues an operator's recovery from a lost quorum
     }
 

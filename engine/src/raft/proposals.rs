@@ -159,7 +159,7 @@ impl Group {
     /// - Any other change needs `membership.index == expected`.
     ///
     /// The first rule serves a peer without a usable log, which is either still joining the group or
-    /// [quarantined](super::extensions::quarantine). Such a peer does not know the index of the last change, so it sends a recent log index
+    /// quarantined. Such a peer does not know the index of the last change, so it sends a recent log index
     /// that it has learned from the group. `append_conf_change` tests only for equality, so this function lowers a higher `expected`
     /// to `membership.index`. For example, `expected` 90 passes if the last change is at index 70, and fails if it is at index 95.
     pub(super) fn on_forwarded_conf_change(

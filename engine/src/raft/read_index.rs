@@ -78,28 +78,6 @@ pub struct Reader {
     pub from: NodeId,
     /// That node's request number.
     pub request: u64,
-    /// The use of the index, which selects the response.
-    pub purpose: ReadPurpose,
-}
-
-impl Reader {
-    fn client(from: NodeId, request: u64) -> Self {
-        let purpose = ReadPurpose::Client;
-        Self {
-            from,
-            request,
-            purpose,
-        }
-    }
-}
-
-/// The use of a confirmed commit index.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReadPurpose {
-    /// A client's linearizable read.
-    Client,
-    /// The barrier of a joining or quarantined replica (`extensions/barrier.rs`). The request number is that replica's nonce.
-    Barrier,
 }
 
 /// A leader's heartbeat rounds, and the reads that wait for them.
@@ -249,14 +227,15 @@ impl Group {
     /// Handles a local client's read. A follower requests the read index from its leader.
     pub(super) fn on_read(&mut self, request: u64) {
         if matches!(self.role, Role::Leader(_)) {
-            self.read_at_leader(Reader::client(self.node, request));
+            self.read_at_leader(Reader {
+                from: self.node,
+                request,
+            });
             return;
         }
-        // The leader counts a follower's request towards a quorum, like an echo. A joining replica must not count for a quorum until
-        // it has learned the group's commit index, its *barrier* (`extensions/barrier.rs`). Until then, it sends no request. Neither does
-        // a replica in doubt.
-        let may_forward = !self.election.is_leader_down && !self.awaits_barrier();
-        if let Some(leader) = self.leader.filter(|_| may_forward && self.doubt.is_none()) {
+        // The leader counts a follower's request towards a quorum, like an echo. A replica in doubt therefore sends none.
+        let may_forward = !self.election.is_leader_down && self.doubt.is_none();
+        if let Some(leader) = self.leader.filter(|_| may_forward) {
             self.send(leader, Message::ReadIndex { request });
         } else {
             let index = Err(Refusal::NoLeader);
@@ -269,7 +248,7 @@ impl Group {
     /// A request in the leader's term counts as that peer's echo. The leader responds without a round if the two are a quorum and
     /// an entry of its term is committed. A replica that does not lead responds without an index.
     pub(super) fn on_forwarded_read(&mut self, from: NodeId, request: u64, term: Term) {
-        let reader = Reader::client(from, request);
+        let reader = Reader { from, request };
         if matches!(self.role, Role::Leader(_)) {
             let is_leadership_confirmed = self.hard_state.term == term
                 && self.forms_quorum_with(from)
@@ -285,12 +264,6 @@ impl Group {
         }
     }
 
-    /// Whether this read is already queued. A joining replica repeats its request for a barrier at each heartbeat. The leader handles
-    /// those requests as reads, and they must not fill the queue.
-    pub(super) fn is_read_queued(&self, reader: Reader) -> bool {
-        matches!(&self.role, Role::Leader(leader) if leader.reads.waiting.contains(&reader))
-    }
-
     /// Whether this replica and `other` form a quorum.
     fn forms_quorum_with(&self, other: NodeId) -> bool {
         // Each of the two gets index 1, and all others 0. The quorum's index is then 1 exactly if the two are a quorum.
@@ -299,7 +272,7 @@ impl Group {
     }
 
     /// Confirms a read at once under a lease, or else queues it for a round.
-    pub(super) fn read_at_leader(&mut self, reader: Reader) {
+    fn read_at_leader(&mut self, reader: Reader) {
         if self.has_lease() && self.has_committed_in_term() {
             self.respond_to_read(reader, Ok(self.log.commit()));
         } else if let Role::Leader(leader) = &mut self.role {
@@ -369,15 +342,8 @@ impl Group {
 
     /// Delivers a read index or a refusal: as an effect for a local client, and as a message for a peer.
     pub(super) fn respond_to_read(&mut self, reader: Reader, index: Result<Index, Refusal>) {
-        let Reader {
-            from,
-            request,
-            purpose,
-        } = reader;
-        if purpose == ReadPurpose::Barrier {
-            let (nonce, index) = (request, index.ok());
-            self.send(from, Message::BarrierResponse { nonce, index });
-        } else if from == self.node {
+        let Reader { from, request } = reader;
+        if from == self.node {
             self.effects().reads.push(ReadOutcome { request, index });
         } else {
             let index = index.ok();

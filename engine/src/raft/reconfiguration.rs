@@ -11,9 +11,8 @@
 //!
 //! - A **quorum recovery** shrinks a group that has lost its quorum to the members that an operator has named, its **survivors**. The
 //!   field `leader.survivors` is set only during a recovery.
-//! - A joining replica has an empty log, so it could help to elect a candidate that lacks committed entries. It therefore votes only after
-//!   the leader has *issued* it a **barrier**: the group's commit index, confirmed by a quorum. It refuses candidates that are behind
-//!   that index.
+//! - A new replica is [in doubt](super::extensions::doubt#newcomers) at first. A leader refuses a change after which such replicas
+//!   could never count.
 
 use std::sync::Arc;
 
@@ -139,10 +138,8 @@ impl Group {
             return None;
         }
         let next = next.configuration();
-        // A new voter takes part only once it has a barrier, and issuing a barrier needs a quorum. The group would thus be stuck if no
-        // quorum could form without the voters that still wait for a barrier.
-        if !self.can_issue_barriers_for(&next) {
-            return Some("a quorum would need voters that may lack both the log and a barrier");
+        if !self.can_admit_newcomers_of(&next) {
+            return Some("the voters that may lack the log would be a quorum");
         }
         if self.limits.check_quorum && !ends_joint && !self.has_available_quorum(&next) {
             return Some("too few of those who would vote then are reachable and up to date");
@@ -166,6 +163,7 @@ impl Group {
         learner.is_some_and(|peer| {
             !peer.is_within_lag(self.log.commit(), PROMOTION_LAG)
                 || !is_responsive(peer, one_timeout_ago)
+                || self.is_in_doubt(id)
         })
     }
 
@@ -246,7 +244,7 @@ impl Group {
         // `applied_conf_index` is the index of the last processed change. It can decrease here, because a replica that was removed and
         // added again may get a snapshot from before its removal. That replica then applies the later changes from the log.
         self.applied_conf_index = membership.index;
-        self.membership = Arc::new(membership);
+        let previous = std::mem::replace(&mut self.membership, Arc::new(membership));
         self.format.retry_ticks = 0; // if the membership still lacks this node's format, the node may announce it again at once
         self.wake_removed_peers(); // the peers of an idle group pause their timers, and a removed peer gets no later message
         let last = self.log.last();
@@ -255,7 +253,14 @@ impl Group {
         };
         // The leader forgets the removed nodes, and starts to track the added ones. In a quorum recovery, it adds only survivors.
         let members = self.configuration.all();
-        leader.peers.retain(|id, _| members.contains(id));
+        // A member whose incarnation is replaced counts as added.
+        let is_replaced = |id: &NodeId| {
+            let recorded = self.membership.incarnations.get(id);
+            recorded.is_some_and(|&incarnation| previous.has_other_incarnation(*id, incarnation))
+        };
+        leader
+            .peers
+            .retain(|id, _| members.contains(id) && !is_replaced(id));
         leader
             .unrecorded_incarnations
             .retain(|id, _| members.contains(id));
@@ -300,16 +305,16 @@ impl Group {
         // A refused change would cost a no-op in the log (`append_conf_change`). Two checks of `change_refusal` therefore run
         // here in advance:
         // - No other change is pending.
-        // - New voters can get their barriers. A quorum recovery skips this check.
-        let can_issue_barriers = || {
+        // - The new voters can be admitted. A quorum recovery skips this check.
+        let can_admit_newcomers = || {
             let next = self
                 .membership
                 .changed(&ConfChange::default(), self.log.last());
-            next.is_ok_and(|next| self.can_issue_barriers_for(&next.configuration()))
+            next.is_ok_and(|next| self.can_admit_newcomers_of(&next.configuration()))
         };
         if self.configuration.auto_leave
             && self.log.applied() >= leader.pending_conf_change
-            && (leader.survivors.is_some() || can_issue_barriers())
+            && (leader.survivors.is_some() || can_admit_newcomers())
             && let Err(reason) = self.append_conf_change(&ConfChange::default())
         {
             // This leader or its successor retries at the next tick.

@@ -6,9 +6,7 @@
 //!
 //! 1. The leader has compacted entries that the follower lacks.
 //! 2. The follower has kept its log, but has lost its **state**, the data of its state machine. It then requests a snapshot.
-//! 3. The follower is **joining**: it is new to a running group, and has no log. It first asks the group for a recent commit index,
-//!    its **barrier**, and then requests a snapshot. It declines a snapshot that is older than the barrier
-//!    ([`super::extensions::barrier`]).
+//! 3. The follower is **joining**: it is new to a running group, and has no log. It requests a snapshot too.
 
 use rand::RngExt;
 
@@ -48,7 +46,11 @@ impl Group {
         let min_index = match peer.state_missing {
             // The peer has requested a snapshot at index `requested` or later. The snapshot must also include the latest membership
             // change (`membership.index`), because the peer may have been removed and added again since an older snapshot.
-            Some(requested) => requested.max(last_unavailable).max(self.membership.index),
+            // No snapshot is ever made for index 0.
+            Some(requested) => requested
+                .max(last_unavailable)
+                .max(self.membership.index)
+                .max(Index(1)),
             None => last_unavailable,
         };
         // The peer would refuse a snapshot whose membership omits it, or disagrees on whether it is a witness.
@@ -111,28 +113,16 @@ impl Group {
     ///
     /// - A member names its last compacted or unreadable entry, so that its log continues after the snapshot. The index is at least 1.
     /// - A joining replica names index 0, which tells the leader that the replica has no log.
-    /// - A joining replica that has declined a snapshot in this term names that snapshot's index plus 1. The leader would otherwise
-    ///   send the same snapshot again.
-    ///
-    /// A joining replica that does not know its barrier yet requests the barrier instead.
+    /// - A quarantined replica names its barrier. It acknowledges index 0 until it has one, which tells the leader of its doubt.
     pub(super) fn request_snapshot(&mut self, leader: NodeId) {
-        let snapshot_request = |min_index| {
-            Message::AppendEntriesResponse(AppendResponse::StateMissing { from: min_index })
+        let from = match self.barrier_in_term() {
+            _ if !self.must_join() => self.log.state_floor().max(Index(1)),
+            _ if !self.is_quarantined() => Index::ZERO,
+            Some(barrier) => barrier,
+            None => return self.acknowledge_up_to(leader, Index::ZERO),
         };
-        // `barrier_state` exists for as long as the replica is joining. Its `position` is the barrier's term and index, which is `None`
-        // until the group has responded.
-        let Some(barrier_state) = self.lifecycle.barrier() else {
-            let min_index = self.log.state_floor().max(Index(1));
-            return self.send(leader, snapshot_request(min_index));
-        };
-        let is_barrier_known = barrier_state.position.is_some();
-        if !is_barrier_known {
-            return self.request_barrier([leader]);
-        }
-        let declined = barrier_state.declined;
-        let declined_in_term = declined.filter(|(term, _)| *term == self.term());
-        let min_index = declined_in_term.map_or(Index::ZERO, |(_, index)| index.next());
-        self.send(leader, snapshot_request(min_index));
+        let request = AppendResponse::StateMissing { from };
+        self.send(leader, Message::AppendEntriesResponse(request));
     }
 
     /// Handles a snapshot from the leader (Raft §7, Figure 13).
@@ -147,16 +137,11 @@ impl Group {
         if !self.follow(from) {
             return;
         }
-        let term = self.term();
-        // A joining replica declines the snapshot if it does not know its barrier yet, or if the snapshot does not cover it.
-        if let Some(barrier_state) = self.lifecycle.barrier_mut()
-            && !barrier_state.is_covered_by(&snapshot)
-        {
-            let is_barrier_known = barrier_state.position.is_some();
-            if is_barrier_known {
-                // The snapshot is too old. Recording it makes the next request ask for a newer one.
-                barrier_state.declined = barrier_state.declined.max(Some((term, snapshot.index)));
-            }
+        // The state of a quarantined replica may be the last copy of a write. A committed barrier proves that a quorum has all of it.
+        let reaches_barrier = self
+            .barrier_in_term()
+            .is_some_and(|it| it <= snapshot.index);
+        if self.is_quarantined() && !reaches_barrier {
             return self.request_snapshot(from);
         }
         self.install(snapshot);
@@ -173,6 +158,9 @@ impl Group {
         }
         self.hard_state.term = snapshot.term;
         self.install(snapshot);
+        if !self.must_join() {
+            self.end_doubt(); // the group is new, so no earlier replica has promised anything
+        }
     }
 
     /// Installs a snapshot. The first case that applies decides:
@@ -180,7 +168,8 @@ impl Group {
     /// 1. The snapshot is stale, or has an implausible index or term. It is ignored.
     /// 2. The log has the snapshot's last entry. The log is kept, because all earlier entries match (Raft §5.3), and the replica may
     ///    have acknowledged later ones. The snapshot only restores a lost state, or advances the commit index.
-    /// 3. The snapshot conflicts with a committed entry, or its membership omits this replica. It is ignored.
+    /// 3. The snapshot conflicts with a committed entry, or its membership omits this replica. It is ignored. Only a new witness
+    ///    gets a snapshot before its addition.
     /// 4. The snapshot replaces the log and the state.
     fn install(&mut self, snapshot: Snapshot) {
         let Snapshot { index, term, .. } = snapshot;
@@ -206,7 +195,7 @@ impl Group {
             return;
         }
         let configuration = snapshot.membership.configuration();
-        if !configuration.contains(self.node) {
+        if !(configuration.contains(self.node) || self.is_new_witness()) {
             tracing::warn!(group = %self.id, %index, "ignored a snapshot whose membership omits this node");
             return;
         }
@@ -220,6 +209,11 @@ impl Group {
         }
         self.set_membership(*snapshot.membership.clone());
         self.effects().install = Some(snapshot);
+    }
+
+    /// Whether this witness has asked to join, and waits for the end of its doubt.
+    fn is_new_witness(&self) -> bool {
+        self.is_witness && self.is_join_pending() && self.barrier_in_term().is_some()
     }
 
     /// Restores a lost state from a snapshot that matches the log, and keeps the log.

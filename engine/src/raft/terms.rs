@@ -14,7 +14,7 @@
 //! The checks also cover two failures that the paper excludes:
 //!
 //! - A node can lose data. To reveal the loss of a whole disk, each data directory has a random id, its **incarnation**. A replica
-//!   that may have lost only some votes or entries is **quarantined**, and takes no part in Raft.
+//!   that may have lost only some votes or entries is **in doubt**, and marks its responses.
 //! - A group can lose its quorum for good. An operator then continues it with the surviving members, in a **quorum recovery**.
 //!
 //! # Messages from non-members
@@ -42,7 +42,7 @@ use super::read_index::ReadMode;
 use crate::block::lists;
 use crate::types::{NodeId, Term};
 
-/// The highest plausible term. A replica that has stored a higher term treats its disk as damaged, and is quarantined. Otherwise the
+/// The highest plausible term. A replica that has stored a higher term treats its disk as damaged, and is in doubt. Otherwise the
 /// replica would spread that term to its group.
 pub(super) const MAX_TERM: Term = Term(u64::MAX / 2);
 /// The most that one message can raise a replica's term. Real terms do not differ that much: it would take over a hundred years of
@@ -79,12 +79,9 @@ impl Group {
     /// message's handler.
     pub(super) fn on_history_checked_message(&mut self, sender: Sender, message: Message) {
         let (from, term) = (sender.node, sender.term);
-        // Any sender may supply the barrier, because the joining or quarantined replica that needs it may not know the members.
-        if let Message::BarrierResponse { nonce, index } = message {
-            return self.on_barrier_response(nonce, term, index);
-        }
-        if self.is_quarantined() {
-            return self.on_message_in_quarantine(sender, message);
+        // Any sender may name the barrier, because a replica in doubt may not know the members.
+        if let Message::Barrier { nonce, index } = message {
+            return self.on_barrier(nonce, term, index);
         }
         // A valid response always comes from a member. Requests from non-members pass here, because a new replica learns of its group
         // from them.
@@ -106,8 +103,8 @@ impl Group {
         {
             return;
         }
-        if let Some(nonce) = sender.doubt {
-            self.record_peer_doubt(sender, nonce, &message);
+        if let Some(mark) = sender.doubt {
+            self.record_peer_doubt(sender, mark, &message);
         }
         // The pre-vote of a quorum recovery uses a term far above the current one, so its responses are handled before `check_term`.
         if self.intercept_in_recovery_pre_vote(from, term, &message) {
@@ -127,6 +124,7 @@ impl Group {
     /// still needs its handler.
     fn check_term(&mut self, from: NodeId, term: Term, message: &Message) -> bool {
         if self.hides_term_from(from, term) {
+            self.withdraw_recovery_vote(from, term);
             return false;
         }
         if term < self.hard_state.term {
@@ -181,11 +179,10 @@ impl Group {
                     PeerLog::MayLackCommittedEntries,
                 );
             }
-            Message::BarrierRequest { nonce } => self.on_barrier_request(from, nonce),
             // Earlier steps have handled these messages. `StaleTerm` carries nothing but its term, so `check_term` was all that it needed.
             // The last two concern the balance of the node's leaderships, which the shard keeps (`shard/leader_transfers.rs`).
             Message::HistoryRequest { .. }
-            | Message::BarrierResponse { .. }
+            | Message::Barrier { .. }
             | Message::InDoubt { .. }
             | Message::StaleTerm
             | Message::LeadershipOffer
@@ -365,7 +362,7 @@ impl Group {
     ///
     /// The configuration may be out of date in three cases:
     ///
-    /// - The replica is joining the group, or is quarantined (`must_join`).
+    /// - The replica has no log yet (`must_join`).
     /// - Its log may hold a configuration change that is not applied yet.
     /// - It has heard from no leader for [`LEADERLESS_TIMEOUTS`] election timeouts.
     ///

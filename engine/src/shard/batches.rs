@@ -11,7 +11,6 @@
 
 use std::collections::BTreeMap;
 
-use super::effects::AdminResponse;
 use super::replica::Replica;
 use super::run_queue::Step;
 use super::{BootstrapReply, Shard};
@@ -36,8 +35,8 @@ pub(super) struct BatchInFlight {
     pub(super) writes: Vec<(GroupId, u64)>,
     /// Messages that may be sent only when this batch and all earlier ones are durable.
     pub(super) messages: Vec<Envelope>,
-    /// The callbacks of bootstrap calls, which create a group. They report success once the batch is durable.
-    pub(super) replies: Vec<BootstrapReply>,
+    /// The callbacks of bootstrap calls, which create a group. They wait at least until the batch is durable.
+    pub(super) replies: Vec<(GroupId, BootstrapReply)>,
     /// Groups whose new description (metadata such as the membership) is in the batch.
     pub(super) descriptions: Vec<GroupId>,
     /// Snapshots that the state machine may restore once the batch is durable.
@@ -59,7 +58,9 @@ impl<P, R> Shard<P, R> {
         let mut meta_writes = Vec::new();
         self.take_removal_writes(&mut batch, &mut meta_writes);
         for (write, reply) in self.creation_writes.drain(..) {
-            batch.replies.extend(reply);
+            batch
+                .replies
+                .extend(reply.map(|reply| (write.group, reply)));
             meta_writes.push(write);
         }
         let descriptions = std::mem::take(&mut self.turn.descriptions);
@@ -143,9 +144,7 @@ impl<P, R> Shard<P, R> {
             self.notifications_without_batch.append(&mut batch.writes);
             self.installs_without_batch = batch.installs;
             out.send.append(&mut batch.messages);
-            let replies = batch.replies.into_iter();
-            let responses = replies.map(|reply| AdminResponse::Bootstrap(reply, Ok(())));
-            out.answers.extend(responses);
+            self.on_bootstraps_durable(batch.replies);
         }
         // The next batch reuses the capacity of the emptied vectors.
         (self.spare_batch.writes, self.spare_batch.messages) = (batch.writes, batch.messages);
@@ -181,9 +180,7 @@ impl<P, R> Shard<P, R> {
                 self.with_replica(group, |replica, turn| replica.restore_state(turn, snapshot));
             }
             self.on_removals_durable(batch.removed_groups);
-            let replies = batch.replies.into_iter();
-            let responses = replies.map(|reply| AdminResponse::Bootstrap(reply, Ok(())));
-            self.turn.out.answers.extend(responses);
+            self.on_bootstraps_durable(batch.replies);
         }
     }
 

@@ -3,10 +3,15 @@
 //! These calls create only this node's replica, on the shard (event loop) that runs the group. Each replica has a *description*,
 //! which is its metadata in the log: its membership, and whether it is a member or still joining.
 //!
-//! A replica can *rejoin* after its disk was wiped or rolled back: it is deleted, and an empty replica joins the group in its place.
+//! A replica can *rejoin* after its disk was wiped: it is deleted, and an empty replica joins the group in its place.
 //!
-//! The caller gets its response when the replica's first write is durable. Repeating a bootstrap call is not an error.
+//! The caller gets its response when the replica's first write is durable, and the other voters have had the time to report that the
+//! group exists already. Repeating a bootstrap call is not an error.
 
+use std::time::Duration;
+
+use super::replica::Replica;
+use super::turn::Turn;
 use super::{AdminResponse, BootstrapReply, Loaded, Shard};
 use crate::description::{Description, Standing};
 use crate::error::BootstrapError;
@@ -15,7 +20,80 @@ use crate::raft::membership::Membership;
 use crate::traits::{GroupWrite, StoredGroup};
 use crate::types::{GroupId, HardState, Index, Term};
 
+/// The longest time for which a bootstrap call waits for a voter's response.
+const VOTER_PATIENCE: Duration = Duration::from_millis(500);
+/// No timer keeps up with a shorter tick, so a count of such ticks would prolong the wait.
+const SHORTEST_REAL_TICK: Duration = Duration::from_millis(1);
+
+impl<P, R> Replica<P, R> {
+    /// Makes the caller of a bootstrap wait until no peer is expected to report that the group exists.
+    fn add_bootstrap_caller(&mut self, turn: &mut Turn<P, R>, reply: BootstrapReply) {
+        let patience = if turn.is_sole_voter(self.raft.membership()) {
+            turn.config.sole_founder_delay
+        } else {
+            VOTER_PATIENCE
+        };
+        let ticks = patience.as_nanos() / turn.config.tick.max(SHORTEST_REAL_TICK).as_nanos();
+        let deadline = turn
+            .ticks
+            .saturating_add(ticks.try_into().unwrap_or(u64::MAX));
+        self.transitions().bootstrap_callers.push((deadline, reply));
+        self.respond_to_bootstrap_callers(turn);
+    }
+
+    /// Responds to the callers that have bootstrapped this replica, unless a peer may still object.
+    pub(super) fn respond_to_bootstrap_callers(&mut self, turn: &mut Turn<P, R>) {
+        let callers = self.transitions.as_ref().map(|it| &it.bootstrap_callers);
+        let Some(&(deadline, _)) = callers.and_then(|callers| callers.first()) else {
+            return;
+        };
+        if turn.ticks >= deadline || !self.raft.awaits_objection(|node| turn.silence.hears(node)) {
+            let result = self.objection().map_or(Ok(()), Err);
+            self.end_bootstrap_calls(turn, &result);
+        }
+    }
+
+    /// Responds to the callers that have bootstrapped a replica that is now deleted. The node joins the group instead, or has left it.
+    pub(super) fn release_bootstrap_callers(&mut self, turn: &mut Turn<P, R>) {
+        let refusal = self
+            .objection()
+            .unwrap_or(BootstrapError::HasLeft(self.group));
+        let result = self.raft.rejoin_target().is_some().ok_or(refusal);
+        self.end_bootstrap_calls(turn, &result);
+    }
+
+    fn objection(&self) -> Option<BootstrapError> {
+        Some(BootstrapError::ExistsElsewhere(
+            self.group,
+            self.raft.objector()?,
+        ))
+    }
+
+    pub(super) fn end_bootstrap_calls(
+        &mut self,
+        turn: &mut Turn<P, R>,
+        result: &Result<(), BootstrapError>,
+    ) {
+        for (_, reply) in self.transitions().bootstrap_callers.drain(..) {
+            turn.respond(AdminResponse::Bootstrap(reply, result.clone()));
+        }
+    }
+}
+
 impl<P, R> Shard<P, R> {
+    /// Passes the callers of bootstraps to their replicas, whose creation is durable.
+    pub(super) fn on_bootstraps_durable(&mut self, callers: Vec<(GroupId, BootstrapReply)>) {
+        for (group, reply) in callers {
+            if let Some(replica) = self.groups.get_mut(&group) {
+                replica.add_bootstrap_caller(&mut self.turn, reply);
+            } else {
+                let is_rejoining = self.membership_before_rejoin(group).is_some();
+                let result = is_rejoining.ok_or(BootstrapError::HasLeft(group));
+                self.turn.respond(AdminResponse::Bootstrap(reply, result));
+            }
+        }
+    }
+
     pub(super) fn on_bootstrap(
         &mut self,
         group: GroupId,
@@ -30,7 +108,7 @@ impl<P, R> Shard<P, R> {
         if self.membership_of(group).is_some() {
             // The group exists and `check_bootstrap` has passed, so this call repeats the one that created the group. The first call's
             // write may still be pending, so the reply waits until all writes so far are durable.
-            self.repeated_bootstraps.push(reply);
+            self.repeated_bootstraps.push((group, reply));
             return;
         }
         if self.turn.supervision.has_state(group) {

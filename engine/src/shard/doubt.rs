@@ -45,7 +45,7 @@ impl<P, R> Turn<P, R> {
         }
     }
 
-    fn is_sole_voter(&self, membership: &Membership) -> bool {
+    pub(super) fn is_sole_voter(&self, membership: &Membership) -> bool {
         membership.configuration().voters == [self.config.node].into()
     }
 
@@ -63,9 +63,10 @@ impl<P, R> Turn<P, R> {
 
     /// Puts a stored replica into doubt if its log was cut, or if the node has learned of a rollback since the description's write.
     pub(super) fn weigh_evidence(&self, stored: &StoredGroup, description: &mut Description) {
-        if stored.may_have_forgotten || description.rollbacks != self.rollbacks {
+        let may_have_forgotten =
+            stored.may_have_forgotten || description.rollbacks != self.rollbacks;
+        if may_have_forgotten && description.certainty != Certainty::Newcomer {
             description.certainty = Certainty::InDoubt;
-            description.barrier = None; // a joining witness may have become a member after it had stored this
         }
         let is_past_founding = description.standing == Standing::Member
             && description.certainty != Certainty::Founding;
@@ -95,10 +96,16 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Stops serving while the replica is in doubt. Its node is then not ready, so a rolling restart waits for it.
-    pub(super) fn withdraw_if_in_doubt(&mut self, turn: &mut Turn<P, R>) {
-        if self.raft.certainty() == Certainty::InDoubt && self.failure().is_none() {
+    /// Stops serving while a member is in doubt. Its node is then not ready, so a rolling restart waits for it. A replica that joins
+    /// has not served yet, and announces its readiness when its doubt has ended.
+    pub(super) fn serve_only_if_sure(&mut self, turn: &mut Turn<P, R>) {
+        if self.failure().is_some() {
+            return;
+        }
+        if self.raft.certainty() == Certainty::InDoubt || self.raft.is_quarantined() {
             self.stop_serving(turn, Withdrawal::InDoubt);
+        } else if !self.is_ready {
+            self.announce_ready(turn);
         }
     }
 }

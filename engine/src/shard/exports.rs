@@ -21,7 +21,6 @@
 
 use bytes::Bytes;
 
-use super::rejoining::RejoinPolicy;
 use super::replica::Replica;
 use super::turn::Turn;
 use super::{ApplyTask, Shard};
@@ -71,18 +70,25 @@ impl<P, R> Replica<P, R> {
     ) {
         tracing::warn!(group = %self.group, "{}", Withdrawal::Kept.cause());
         self.raft.become_exporting(reported_membership);
-        self.fail_requests_before_export(turn);
-        // An exporting replica applies its uncommitted entries too. It may do so only once its stored metadata durably says that it is
-        // exporting. `write_description` starts that write, and the apply tasks are held back until it completes. Otherwise:
-        // 1. The replica applies those entries, and the node restarts before the export.
-        // 2. The replica reports those entries as committed.
-        // 3. Its group finds a false conflict, or adopts the false commit index.
-        self.transitions().held_apply_tasks.get_or_insert_default(); // `Some` holds the tasks back
-        self.write_description(turn);
+        self.prepare_export(turn);
         self.stop_serving(turn, Withdrawal::Kept);
         turn.supervision.pending_exports.lock().insert(self.group);
         self.mark_dirty(turn); // the shard collects the replica's output at the end of the turn
         turn.out.wants_turn = true;
+    }
+
+    /// Stores that the replica has stopped, and fails its requests.
+    ///
+    /// A stopped replica applies its uncommitted entries too. It may do so only once its stop is durable, so the apply tasks are held
+    /// back until then. Otherwise:
+    ///
+    /// 1. The replica applies those entries, and the node restarts before the export.
+    /// 2. The replica reports those entries as committed.
+    /// 3. Its group finds a false conflict, or adopts the false commit index.
+    pub(super) fn prepare_export(&mut self, turn: &mut Turn<P, R>) {
+        self.fail_requests_before_export(turn);
+        self.transitions().held_apply_tasks.get_or_insert_default(); // `Some` holds the tasks back
+        self.write_description(turn);
     }
 
     /// Fails all waiting requests of a replica that is about to apply its uncommitted entries for an export. Otherwise:
@@ -179,7 +185,7 @@ impl<P, R> Replica<P, R> {
         {
             // The conflict has ended, but another reason keeps the replica from serving, and is reported in its place. Either the replica
             // is joining its group again, or it is *uncounted*: its disk was wiped, so the group does not count it as a member.
-            self.stop_serving(turn, self.withdrawal_during_rejoin());
+            self.stop_serving(turn, Withdrawal::Uncounted);
         }
     }
 
@@ -199,13 +205,8 @@ impl<P, R> Replica<P, R> {
             self.stop_serving(turn, reason);
         }
         // `rival_membership_to_join` is `Some` only if the replica is proven to have no client data.
-        if turn.rejoin_policy == RejoinPolicy::Automatic
-            && let Some(reported_membership) = self.raft.rival_membership_to_join().cloned()
-            && let Some(target) = reported_membership.members.get(&self.raft.node())
-        {
-            tracing::warn!(group = %self.group, "this replica has no client data, and joins the other history");
-            self.raft.set_rejoin_target(Some(target.clone()));
-            self.schedule_deletion(turn, reported_membership);
+        if let Some(reported_membership) = self.raft.rival_membership_to_join().cloned() {
+            self.join_instead(turn, reported_membership);
         }
     }
 }

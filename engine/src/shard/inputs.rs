@@ -157,10 +157,8 @@ impl<P, R> Shard<P, R> {
             .creation_writes
             .drain(..)
             .filter_map(|(_, reply)| reply);
-        for reply in in_flight_replies
-            .chain(creation_replies)
-            .chain(self.repeated_bootstraps.drain(..))
-        {
+        let replies = in_flight_replies.chain(self.repeated_bootstraps.drain(..));
+        for reply in replies.map(|(_, reply)| reply).chain(creation_replies) {
             let fenced = Err(BootstrapError::Fenced(error.clone()));
             out.answers.push(AdminResponse::Bootstrap(reply, fenced));
         }

@@ -11,11 +11,11 @@
 //!
 //! This file handles joins, and the module `leave` handles leaves and cancellations.
 //!
-//! A join can coincide with a **rejoin**, in which the node deletes a replica that the group cannot trust, and joins with a new one.
+//! A join can coincide with a **rejoin**, in which the node deletes a replica that the group does not count, and joins with a new one.
 //! This file meets rejoins in two places:
 //!
 //! - A rejoin is **pending** while it waits for the old replica's deletion (`pending_rejoin`). A join's caller then waits with it.
-//! - A rejoin after a wiped or rolled-back disk is called **automatic** (`shard/rejoining.rs`). It continues even if no caller waits.
+//! - A rejoin continues even if no caller waits (`shard/rejoining.rs`).
 //!   `raft.rejoin_target()` returns the role and address that it requests, and `None` at all other times.
 
 mod leave;
@@ -43,7 +43,12 @@ impl<P, R> Replica<P, R> {
             return self.on_join_refused(turn, reason);
         }
         let raft = &self.raft;
-        let Some(transitions) = &mut self.transitions else {
+        // A replica serves no request before the end of its rejoin, so the callers wait for that.
+        let Some(transitions) = self
+            .transitions
+            .as_mut()
+            .filter(|_| raft.rejoin_target().is_none())
+        else {
             return;
         };
         // Each caller waits for a target: a role and an address. The core asks the leader only for the last caller's target.
@@ -72,8 +77,7 @@ impl<P, R> Replica<P, R> {
         let callers = self.transitions().join_callers.drain(..);
         let responses = callers.map(|(_, reply)| AdminResponse::Join(reply, Err(reason.into())));
         turn.out.answers.extend(responses);
-        let is_automatic_rejoin = self.raft.rejoin_target().is_some();
-        if is_automatic_rejoin {
+        if self.raft.rejoin_target().is_some() {
             self.on_rejoin_refused(turn, reason);
         } else if self.transitions().leave_callers.is_empty() {
             self.cancel_join_or_leave(turn); // no caller waits any more
@@ -163,7 +167,7 @@ impl<P, R> Shard<P, R> {
         Some(members.get(&self.turn.config.node)?.role)
     }
 
-    /// Creates a replica that waits for the group's state. `rejoin_target` is the role and address to store for an automatic rejoin.
+    /// Creates a replica that waits for the group's state. `rejoin_target` is the role and address to store for a rejoin.
     ///
     /// If this node had an earlier replica of the group, the new replica inherits these values from `left_groups`:
     /// - The term and the vote.

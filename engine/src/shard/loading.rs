@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::Shard;
 use super::replica::Replica;
-use crate::description::Description;
+use crate::description::{Description, Stop};
 use crate::events::{GroupEvent, SnapshotEvent};
 use crate::raft::Group;
 use crate::raft::effects::Snapshot;
@@ -42,14 +42,6 @@ impl<P, R> Shard<P, R> {
         }
         self.insert(stored, loaded);
         self.with_replica(group, |replica, turn| {
-            // A replica whose disk may have lost votes or entries is *quarantined*, and must *rejoin*: leave its group, and join again.
-            // This starts the rejoin, with the replica's former role and address (`desired_after_quarantine`). If `rejoin_target` is set,
-            // the rejoin began before the restart, and `insert` has already resumed it.
-            if let Some(desired_membership) = replica.desired_after_quarantine()
-                && replica.raft.rejoin_target().is_none()
-            {
-                replica.set_desired_membership(turn, Some(desired_membership));
-            }
             // A replica for which the startup could restore no state is reported as halted. A replica with a recorded `failure` is skipped,
             // because `stop_serving` has already emitted its event.
             if let (None, Some(error)) = (replica.failure(), replica.reported_failure()) {
@@ -81,7 +73,7 @@ impl<P, R> Shard<P, R> {
             incarnation: turn.config.incarnation,
             format: turn.config.command_format,
         };
-        let (is_witness, is_exporting) = (description.is_witness, description.is_exporting);
+        let (is_witness, stop) = (description.is_witness, description.stop);
         let rejoin_target = description.rejoin_target.clone();
         let raft = Group::restore(
             identity,
@@ -102,11 +94,14 @@ impl<P, R> Shard<P, R> {
         // The restart may have interrupted two activities, which the stored metadata records:
         // - A rejoin after a loss of data. `rejoin_target` is the role and address to request.
         // - An *export*, in which the replica stays stopped until its data has been saved to a file.
-        if is_exporting {
-            replica.raft.set_rejoin_target(rejoin_target);
-            replica.stop_for_export(turn, replica.raft.membership().clone());
-        } else if let Some(target) = rejoin_target {
-            replica.start_or_resume_rejoin(turn, target);
+        match (stop, rejoin_target) {
+            (Some(Stop::Exporting), target) => {
+                replica.raft.set_rejoin_target(target);
+                replica.stop_for_export(turn, replica.raft.membership().clone());
+            }
+            (Some(Stop::Outcast), _) => replica.stop_as_outcast(turn),
+            (None, Some(target)) => replica.start_or_resume_rejoin(turn, target),
+            (None, None) => {}
         }
         if is_renewed {
             replica.write_description(turn);

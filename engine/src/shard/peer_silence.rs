@@ -34,6 +34,11 @@ pub(super) struct SilenceDetector {
 }
 
 impl SilenceDetector {
+    /// Whether the transport reports a connection with this peer, and the peer is not silent.
+    pub(super) fn hears(&self, node: NodeId) -> bool {
+        self.last_activity.contains_key(&node) && !self.silent.contains(&node)
+    }
+
     /// Whether any connected peer is not silent. Always true if the transport reports no pulses.
     pub(super) fn hears_peers(&self) -> bool {
         self.silent.len() < self.last_activity.len() || !self.has_pulses

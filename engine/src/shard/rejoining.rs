@@ -8,8 +8,9 @@
 //! 2. The replica chooses the role and address with which it will return (`on_uncounted`). This pair is the rejoin's **target**.
 //!    By default, it is the pair that the group has recorded.
 //! 3. The replica is deleted. An empty one takes its place, and asks to join (`start_or_resume_rejoin`).
-//! 4. The leader removes the former incarnation, and adds the new one (`on_join_request`). A future voter with data starts as a learner.
-//! 5. The rejoin ends when the replica has reached its target (`end_rejoin`). The replica then serves again.
+//! 4. The leader records the new incarnation in place of the former one (`on_join_request`). The member keeps its role.
+//! 5. The rejoin ends when the replica's [doubt](crate::raft::extensions::doubt#newcomers) has ended, and its state is restored (`end_rejoin`).
+//!    The replica then serves again.
 //!
 //! The code uses these names:
 //!
@@ -46,19 +47,9 @@ impl<P, R> Replica<P, R> {
         self.raft.rejoin_target().is_some() || self.raft.report_of_other_incarnation().is_some()
     }
 
-    /// Returns the reason why the replica serves no clients during its rejoin.
-    pub(super) fn withdrawal_during_rejoin(&self) -> Withdrawal {
-        if self.raft.is_quarantined() {
-            Withdrawal::InDoubt
-        } else {
-            Withdrawal::Uncounted
-        }
-    }
-
     /// Makes the replica stop serving, and ask to join with the role and address in `target`.
     ///
-    /// The call resumes a rejoin when a replica is created or loaded, with the target that the log has stored. A node that restarts as
-    /// a learner would otherwise never be promoted, and the group would lack a voter.
+    /// The call resumes a rejoin when a replica is created or loaded, with the target that the log has stored.
     ///
     /// The call does nothing if the replica already has this role and address. That happens after a completed rejoin, because the log
     /// keeps the target until the next membership change.
@@ -67,7 +58,7 @@ impl<P, R> Replica<P, R> {
             return;
         }
         self.raft.set_rejoin_target(Some(target.clone()));
-        self.stop_serving(turn, self.withdrawal_during_rejoin());
+        self.stop_serving(turn, Withdrawal::Uncounted);
         // The comparison with an empty membership makes the event list every member as changed.
         turn.emit(GroupEvent::MembershipChanged {
             group: self.group,
@@ -94,7 +85,7 @@ impl<P, R> Replica<P, R> {
         self.step(turn, Input::Message(request));
         // If the core has accepted the new incarnation, the shard's other groups may skip the delay.
         turn.accepted_incarnations
-            .extend(self.raft.pending_rejoin_incarnation());
+            .extend(self.raft.pending_replacement());
     }
 
     /// Asks to join with the role and address in `target`. A rejoin in progress adopts this role and address.
@@ -112,10 +103,9 @@ impl<P, R> Replica<P, R> {
         }
         if let Some(reported_membership) = self.raft.report_of_other_incarnation().cloned() {
             self.on_uncounted(turn, reported_membership);
-        } else if self
-            .raft
-            .rejoin_target()
-            .is_some_and(|target| self.raft.is_member_as(target))
+        } else if let Some(target) = self.raft.rejoin_target()
+            && self.raft.is_member_as(target)
+            && !self.awaits_state()
         {
             tracing::info!(group = %self.group, "the group counts this replica again");
             self.end_rejoin(turn);
@@ -125,8 +115,8 @@ impl<P, R> Replica<P, R> {
     /// Runs steps 1 and 2 of the rejoin, and starts step 3 (`removal.rs`). `reported_membership` is a peer's membership, which records
     /// another incarnation of this node. With `RejoinPolicy::Manual`, the replica only stops serving.
     fn on_uncounted(&mut self, turn: &mut Turn<P, R>, reported_membership: Membership) {
-        let is_unreported = self.failure().is_none()
-            || (self.withdrawal() == Some(Withdrawal::InDoubt) && !self.raft.is_quarantined());
+        let is_unreported =
+            self.failure().is_none() || self.withdrawal() == Some(Withdrawal::InDoubt);
         if is_unreported {
             let remedy = match turn.rejoin_policy {
                 RejoinPolicy::Automatic => "it rejoins when the other voters have a quorum",
@@ -144,6 +134,17 @@ impl<P, R> Replica<P, R> {
         {
             self.raft.set_rejoin_target(Some(target));
             self.delete_or_keep_for_export(turn, reported_membership);
+        }
+    }
+
+    /// Replaces a replica without client data with one that joins the existing group, if that group lists this node.
+    pub(super) fn join_instead(&mut self, turn: &mut Turn<P, R>, existing: Membership) {
+        if turn.rejoin_policy == RejoinPolicy::Automatic
+            && let Some(target) = existing.members.get(&self.raft.node())
+        {
+            tracing::warn!(group = %self.group, "the group exists on other nodes and lists this one, so this replica joins it: it has no client data of its own");
+            self.raft.set_rejoin_target(Some(target.clone()));
+            self.schedule_deletion(turn, existing);
         }
     }
 
@@ -202,7 +203,7 @@ impl<P, R> Shard<P, R> {
         let recorded = replica.raft.membership().members.get(&envelope.from)?;
         let has_join_caller =
             replica.has_transition(|transitions| !transitions.join_callers.is_empty());
-        // `must_join` is true until the group has added the replica again. Later requests, as for a promotion, replace no incarnation.
+        // `must_join` is true until the group has recorded the new incarnation. Later requests, as for a promotion, replace no incarnation.
         let asks_to_replace = replica.raft.rejoin_target().is_some() && replica.raft.must_join();
         asks_to_replace.then_some((&recorded.address, has_join_caller))
     }

@@ -53,7 +53,7 @@ pub(super) struct PendingRemoval {
     hard_state: HardState,
     /// The replica's last membership, for its record.
     membership: Membership,
-    /// Whether the replica was quarantined, which means that its disk may have lost a vote or an entry.
+    /// Whether the replica was quarantined: a repair had discarded its log, and had kept its state.
     was_quarantined: bool,
     /// Whether the write of step 2 is durable.
     is_durable: bool,

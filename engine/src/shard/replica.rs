@@ -227,7 +227,9 @@ impl<P, R> Replica<P, R> {
 
     /// Announces that the replica can serve. The event is emitted once, and again after each repair of its state.
     pub(super) fn announce_ready(&mut self, turn: &mut Turn<P, R>) {
-        if self.may_serve() && !std::mem::replace(&mut self.is_ready, true) {
+        let awaits_addition =
+            self.raft.is_join_pending() && !self.raft.configuration().contains(self.raft.node());
+        if self.may_serve() && !awaits_addition && !std::mem::replace(&mut self.is_ready, true) {
             turn.emit(GroupEvent::MemberReady {
                 group: self.group,
                 membership: self.raft.shared_membership(),

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use super::membership::{AppendedChange, ProposedChange};
 use super::refill::Failures;
 use super::replica::Replica;
-use super::{ApplyTask, JoinReply, LeaveReply};
+use super::{ApplyTask, BootstrapReply, JoinReply, LeaveReply};
 use crate::raft::conf_change::ConfChange;
 use crate::raft::membership::Member;
 use crate::raft::message::JoinRefusal;
@@ -27,6 +27,9 @@ pub(super) struct Transitions<P> {
     pub proposed_changes: BTreeMap<u64, ProposedChange>,
     /// Proposed configuration changes whose log index is known, by that index.
     pub appended_changes: BTreeMap<Index, AppendedChange>,
+    /// Callers that have bootstrapped the replica, and wait to learn whether its group exists already. Each has the tick
+    /// at which its wait ends.
+    pub bootstrap_callers: Vec<(u64, BootstrapReply)>,
     /// Callers that wait for this node to join, each with the role and address that it requested.
     pub join_callers: Vec<(Member, JoinReply)>,
     /// Callers that wait for this node to leave.
@@ -48,6 +51,7 @@ impl<P> Default for Transitions<P> {
             pending_description_writes: 0,
             proposed_changes: BTreeMap::new(),
             appended_changes: BTreeMap::new(),
+            bootstrap_callers: Vec::new(),
             join_callers: Vec::new(),
             leave_callers: Vec::new(),
             last_rejoin_refusal: None,
@@ -58,10 +62,11 @@ impl<P> Default for Transitions<P> {
 }
 
 impl<P> Transitions<P> {
-    /// Whether any caller waits for the result of a membership change, a join or a leave.
+    /// Whether any caller waits for the result of a membership change, a bootstrap, a join or a leave.
     pub fn has_waiting_callers(&self) -> bool {
         !self.proposed_changes.is_empty()
             || !self.appended_changes.is_empty()
+            || !self.bootstrap_callers.is_empty()
             || !self.join_callers.is_empty()
             || !self.leave_callers.is_empty()
     }

@@ -9,7 +9,7 @@ use multiraft_engine::error::{ChangeMembershipError, ProposeError};
 use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::effects::Refusal;
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
-use multiraft_engine::raft::message::{Envelope, JoinRequest, Message, Report};
+use multiraft_engine::raft::message::{DoubtMark, Envelope, JoinRequest, Message, Report};
 use multiraft_engine::shard::ShardInput;
 use multiraft_engine::types::{GroupId, Index, Term};
 
@@ -347,6 +347,7 @@ fn a_witness_is_added_when_it_asks_again() {
             address: address(2),
         };
         let request = JoinRequest {
+            doubt: None,
             node: id(2),
             incarnation: 0,
             member,
@@ -440,6 +441,10 @@ fn a_request_to_join_does_not_outlive_the_next_life() {
     assert_eq!(incarnations(&mut node)[&id(2)], 22, "the group knows it");
     let join = |incarnation| {
         Message::Join(Box::new(JoinRequest {
+            doubt: Some(DoubtMark {
+                nonce: 7,
+                is_newcomer: true,
+            }),
             node: id(2),
             incarnation,
             member: member.clone(),

@@ -224,24 +224,24 @@ fn from_two(world: &World, message: Message) {
     world.network.observer().on_messages(vec![envelope]);
 }
 
-/// Node 2 responds to the joining replica's question.
-async fn name_barrier(world: &World) {
-    let question = |envelope: &Envelope| match envelope.message {
-        Message::BarrierRequest { nonce } => Some(nonce),
+/// Node 2 names the barrier of the joining replica, in the term of the snapshot that follows.
+async fn name_barrier(world: &World, term: Term) {
+    let nonce_of = |envelope: &Envelope| match &envelope.message {
+        Message::Join(request) => Some(request.doubt?.nonce),
         _ => None,
     };
     let nonce = loop {
-        if let Some(nonce) = world.network.sent.lock().iter().find_map(question) {
+        if let Some(nonce) = world.network.sent.lock().iter().find_map(nonce_of) {
             break nonce;
         }
         tokio::task::yield_now().await;
     };
-    let index = Some(Index(8));
-    let response = Envelope {
-        term: Term(4),
-        ..from_leader(GROUP, Message::BarrierResponse { nonce, index })
+    let index = Index(8);
+    let barrier = Envelope {
+        term,
+        ..from_leader(GROUP, Message::Barrier { nonce, index })
     };
-    world.network.observer().on_messages(vec![response]);
+    world.network.observer().on_messages(vec![barrier]);
 }
 
 #[tokio::test]
@@ -250,7 +250,7 @@ async fn a_witness_that_has_joined_says_that_it_is_ready() {
     let host = world.start().unwrap();
     let mut membership = with(MemberRole::Witness);
     let taken = async {
-        name_barrier(&world).await;
+        name_barrier(&world, Term(5)).await;
         let members = Membership {
             index: Index(9),
             ..with(MemberRole::Witness)
@@ -278,7 +278,7 @@ async fn a_join_is_refused_when_a_later_one_has_reached_another_role() {
     let world = World::new();
     let host = world.start().unwrap();
     let admitting = async {
-        name_barrier(&world).await;
+        name_barrier(&world, crate::snapshot(crate::voters([1, 2])).term).await;
         arrived(&world, GROUP);
     };
     let join = |role| host.join(GROUP, with(role));
@@ -339,7 +339,7 @@ fn descriptions_come_back_and_nothing_else_is_one() {
         }
     }
     let bytes = Description::member(with(MemberRole::Voter), id(1)).encode();
-    // The version, the standing, the certainty, and the four flags
+    // The version, the standing, a flag, the stop, the certainty, and another flag
     for (at, byte) in [
         (0, 0),
         (0, 1),
@@ -347,11 +347,10 @@ fn descriptions_come_back_and_nothing_else_is_one() {
         (1, 0),
         (1, 5),
         (2, 2),
-        (3, 2),
+        (3, 3),
         (4, 0),
-        (4, 4),
+        (4, 5),
         (9, 2),
-        (10, 2),
     ] {
         let mut damaged = bytes.to_vec();
         damaged[at] = byte;

@@ -10,7 +10,7 @@ use multiraft_engine::types::Term;
 use super::driven::Input;
 use super::support::id;
 use super::trio::Trio;
-use super::{GROUP, voters};
+use super::{GROUP, learner, voters};
 
 /// Ticks within which each call of these tests has its effect.
 const PATIENCE: u32 = 200;
@@ -25,18 +25,38 @@ fn call<T: Send + 'static>(
     result
 }
 
-fn bootstrap(trio: &mut Trio, at: usize, members: Membership) -> Result<(), BootstrapError> {
-    let result = call(trio, at, |it| ShardInput::Bootstrap(GROUP, members, it));
-    result.try_recv().unwrap()
-}
-
-fn join(trio: &mut Trio, at: usize, members: Membership) {
-    let result = call(trio, at, |it| ShardInput::Join(GROUP, members, it));
+fn await_result<T>(trio: &mut Trio, result: &Receiver<T>) -> T {
     let response = (0..PATIENCE).find_map(|_| {
         trio.pass(1);
         result.try_recv().ok()
     });
-    response.expect("the join ends").unwrap();
+    response.expect("the call ends")
+}
+
+fn bootstrap(trio: &mut Trio, at: usize, members: Membership) -> Result<(), BootstrapError> {
+    let result = call(trio, at, |it| ShardInput::Bootstrap(GROUP, members, it));
+    await_result(trio, &result)
+}
+
+fn join(trio: &mut Trio, at: usize, members: Membership) {
+    let result = call(trio, at, |it| ShardInput::Join(GROUP, members, it));
+    await_result(trio, &result).unwrap();
+}
+
+#[test]
+fn a_founding_call_of_a_node_that_the_existing_group_lists_joins_it() {
+    let mut trio = Trio::empty();
+    bootstrap(&mut trio, 0, voters([1])).unwrap();
+    trio.pass(PATIENCE);
+    let added = call(&mut trio, 0, |it| {
+        ShardInput::ChangeMembership(GROUP, learner(2), it)
+    });
+    await_result(&mut trio, &added).unwrap();
+    bootstrap(&mut trio, 1, voters([1, 2, 3])).unwrap();
+    trio.pass(PATIENCE);
+    let [founder, joiner] = [0, 1].map(|at| trio.nodes[at].status().remove(0));
+    assert_eq!(joiner.membership, founder.membership);
+    assert_eq!((joiner.applied, joiner.failure), (founder.last, None));
 }
 
 #[test]
@@ -45,7 +65,11 @@ fn new_nodes_refuse_to_found_an_existing_group_and_can_join_it() {
     bootstrap(&mut trio, 0, voters([1])).unwrap();
     trio.pass(PATIENCE);
     for at in [1, 2] {
-        bootstrap(&mut trio, at, voters([1, 2, 3])).unwrap();
+        let refusal = bootstrap(&mut trio, at, voters([1, 2, 3]));
+        assert!(
+            matches!(refusal, Err(BootstrapError::ExistsElsewhere(GROUP, node)) if node == id(1)),
+            "{refusal:?}"
+        );
     }
     trio.pass(PATIENCE);
     for at in [1, 2] {
@@ -73,13 +97,17 @@ fn a_wiped_sole_founder_listens_until_its_grown_group_reaches_it() {
     join(&mut trio, 0, voters([1, 3]));
     join(&mut trio, 1, voters([1, 2, 3]));
     trio.wipe();
-    bootstrap(&mut trio, 2, voters([3])).unwrap();
+    let result = call(&mut trio, 2, |it| {
+        ShardInput::Bootstrap(GROUP, voters([3]), it)
+    });
     for _ in 0..25 {
         trio.give(2, ShardInput::Tick);
     }
     assert_eq!(trio.nodes[2].status()[0].term, Term::ZERO);
+    assert!(result.try_recv().is_err(), "the call waits too");
 
     trio.pass(PATIENCE);
+    result.try_recv().unwrap().unwrap();
     let statuses = trio.nodes.each_mut().map(|node| node.status().remove(0));
     for status in &statuses {
         assert_eq!(status.membership.members, voters([1, 2, 3]).members);

@@ -52,6 +52,7 @@ fn a_stranger_writes_nothing_moves_no_leader_and_removes_no_replica() {
         ..voters([9])
     };
     let other = JoinRequest {
+        doubt: None,
         node: id(8),
         incarnation: 0,
         member: voters([8]).members[&id(8)].clone(),
@@ -174,6 +175,7 @@ fn lone_leader(joins: Joins) -> Driven {
 /// The stranger asks to join. Returns whether it is a member then.
 fn join(node: &mut Driven, incarnation: u64) -> bool {
     let request = JoinRequest {
+        doubt: None,
         node: id(9),
         incarnation,
         member: member(9),
@@ -254,6 +256,7 @@ fn a_host_that_is_too_long_or_unprintable_is_neither_forwarded_nor_logged() {
             change: Box::new(change),
         };
         let join = Message::Join(Box::new(JoinRequest {
+            doubt: None,
             node: id(9),
             incarnation: INCARNATION,
             member,

@@ -62,7 +62,7 @@ pub(crate) struct RepairArgs {
     pub quarantine: Option<Quarantine>,
 }
 
-/// The ids of the groups that `log repair` quarantines. The node's replicas of these groups must then rejoin them.
+/// The ids of the groups that `log repair` quarantines. The node's replicas of these groups then wait for a leader's snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Quarantine(pub BTreeSet<u32>);
 

@@ -134,6 +134,7 @@ async fn an_enrolled_node_counts_tenants_and_not_its_replicas() {
     run(&cluster.nodes[0], "group create orders");
     cluster.add_router().await;
     let (node, router) = (&cluster.nodes[0], cluster.router.as_ref().unwrap());
+    run(node, "cluster pause"); // a move of the tenant would end its watch
     run(router, "kv put k v");
 
     // Neither a failed replacement nor a successful one is a second tenant.

@@ -15,7 +15,9 @@ use diffy::patch_set::{FileOperation, ParseOptions, PatchKind, PatchSet};
 const COMMON: &str = "common";
 
 /// The beginnings of the paths under `engine/src` that the fuzzer runs.
-const FUZZED: [&str; 5] = ["raft/", "shard", "apply", "snapshot", "start.rs"];
+const FUZZED: [&str; 6] = [
+    "raft/", "shard", "apply", "snapshot", "start.rs", "meetings",
+];
 
 /// Texts of the files that differ, by their paths in the workspace.
 type Patched = BTreeMap<PathBuf, String>;

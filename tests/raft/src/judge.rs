@@ -7,7 +7,6 @@
 //! checks this at each change, and can then name any log by its [`End`].
 
 mod absence;
-mod barriers;
 mod clients;
 mod commits;
 mod configuration;
@@ -83,8 +82,6 @@ pub(crate) struct Judge {
     incarnations: Vec<Incarnations>,
     /// The newest configuration with which each candidate has asked for votes in a term.
     campaigns: Vec<(Node, Term, Index)>,
-    /// The reads of joining and quarantined replicas, which draw their own numbers.
-    barriers: Vec<(u64, Request)>,
     /// From number 1 on.
     requests: Vec<Request>,
     /// The number that a shard has given to each request, and the judge's.
@@ -115,7 +112,6 @@ impl Judge {
             configurations: vec![Configuration::first(&setup)],
             incarnations: vec![Incarnations::default()],
             campaigns: Vec::new(),
-            barriers: Vec::new(),
             requests: Vec::new(),
             numbers: Vec::new(),
             failed: Vec::new(),
@@ -287,7 +283,6 @@ impl Judge {
             view.standing == Standing::Left && (record.is_set_aside || record.was_set_aside);
         if view.standing == Standing::Left {
             (record.is_set_aside, record.promise) = (false, Promise::NONE);
-            (record.question, record.barrier) = (None, None);
         } else if record.is_set_aside {
             // It counts its whole log as committed. After a restart it may follow a leader again.
             let (commit, applied) = (old.commit.min(view.end.1), old.applied);
@@ -347,14 +342,16 @@ impl Judge {
 
     /// A shard has restored a core from its disk, or has created one.
     pub fn on_started(&mut self, raft: &Group, now: u64) -> Verdict {
-        let (node, commit) = (node_of(raft.node()), self.commit());
+        let node = node_of(raft.node());
         self.on_crashed(node);
+        if raft.is_joining() && self.records[node].disk.standing == Standing::Left {
+            self.require_new_barrier(node);
+        }
         let record = &mut self.records[node];
         let disk = record.disk;
         if record.is_set_aside {
             return Ok(());
         }
-        (record.started_at, record.has_barrier) = (commit, false);
         (record.handed, record.installed) = (raft.log().applying(), Index::ZERO);
         // All that the core believes is checked as if it were new.
         (record.memory.commit, record.memory.standing) = (Index::ZERO, Standing::Left);
@@ -370,7 +367,7 @@ impl Judge {
         self.observe(raft, now)
     }
 
-    /// Whether the node's word counts. That of a node that has lost its log does not, until its removal is committed.
+    /// Whether the node's word counts. That of a wiped node does not, until its removal or its replacement is committed.
     pub fn counts(&self, node: Node) -> bool {
         self.records[node].counted_from < Index(u64::MAX)
     }
@@ -381,7 +378,7 @@ impl Judge {
         self.tally.count(Situation::RecordLost);
     }
 
-    /// The node is about to lose its log, its term and its vote.
+    /// The node is about to lose its disk, or all that it has of the group.
     pub fn on_amnesia(&mut self, node: Node, step: u64) {
         let latest = self.configuration();
         let record = &mut self.records[node];

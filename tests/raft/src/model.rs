@@ -145,6 +145,7 @@ impl World {
             Act::RollBackRecord => self.roll_back_record(node),
             Act::CopyDisk => Ok(self.copy_disk(node)),
             Act::GoBack => self.go_back(node),
+            Act::RollBack => self.roll_back(node),
             Act::Tear => self.tear(node),
             Act::LoseGroup => self.lose_group(node),
             Act::SwitchRole => Ok(self.switch_role(node)),
@@ -221,6 +222,7 @@ impl World {
             | Act::RollBackRecord
             | Act::CopyDisk
             | Act::GoBack
+            | Act::RollBack
             | Act::Tear
             | Act::LoseGroup
             | Act::SwitchRole => unreachable!("these need no process"),

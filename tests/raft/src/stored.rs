@@ -17,6 +17,8 @@ pub struct Disk {
     pub description: Description,
     /// The log has been cut since the last write of `meta`.
     pub may_have_forgotten: bool,
+    /// A peer has proved a rollback since the last write of `meta`. Only the judge reads this.
+    pub is_proven_outdated: bool,
 }
 
 impl Default for Disk {
@@ -26,6 +28,7 @@ impl Default for Disk {
             meta: None,
             description: Description::new(Standing::Left, Membership::default()),
             may_have_forgotten: false,
+            is_proven_outdated: false,
         }
     }
 }
@@ -38,6 +41,7 @@ impl Disk {
             meta: Some(description.encode()),
             description,
             may_have_forgotten: false,
+            is_proven_outdated: false,
         }
     }
 
@@ -54,6 +58,7 @@ impl Disk {
         if let Some(meta) = &write.meta {
             self.description = Description::decode(meta).expect("a shard has encoded it");
             (self.meta, self.may_have_forgotten) = (Some(meta.clone()), false);
+            self.is_proven_outdated = false;
         }
         assert!(
             self.meta.is_some() || write.remove,

@@ -10,7 +10,7 @@ use multiraft_engine::raft::effects::Snapshot;
 use multiraft_engine::raft::lineage::HistorySummary;
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::raft::message::{
-    AppendResponse, JoinRequest, Message, Presence, Report, VoteRequest,
+    AppendResponse, DoubtMark, JoinRequest, Message, Presence, Report, VoteRequest,
 };
 use multiraft_engine::types::{GroupId, Index, NodeId, Term};
 
@@ -109,11 +109,6 @@ fn take_extension_message(kind: u8, meta: &mut Bytes) -> Result<Message, Error> 
             ticks: u32(meta)?,
         },
         kind::WAKE_UP => Message::WakeUp,
-        kind::BARRIER_REQUEST => Message::BarrierRequest { nonce: u64(meta)? },
-        kind::BARRIER_RESPONSE => Message::BarrierResponse {
-            nonce: u64(meta)?,
-            index: take_optional_index(meta)?,
-        },
         kind::JOIN => Message::Join(Box::new(take_join(meta)?)),
         kind::JOIN_REFUSED => Message::JoinRefused(take_join_refusal(meta)?),
         kind::MEMBERSHIP_REQUEST => Message::MembershipRequest,
@@ -121,8 +116,12 @@ fn take_extension_message(kind: u8, meta: &mut Bytes) -> Result<Message, Error> 
         kind::COMMIT_NOTICE => Message::CommitNotice(take_report(meta)?),
         kind::HISTORY_REQUEST => Message::HistoryRequest { nonce: u64(meta)? },
         kind::HISTORY_RESPONSE => Message::HistoryResponse(take_report(meta)?),
-        kind::IN_DOUBT => Message::InDoubt {
+        kind::BARRIER => Message::Barrier {
             nonce: u64(meta)?,
+            index: Index(u64(meta)?),
+        },
+        kind::IN_DOUBT => Message::InDoubt {
+            mark: take_mark(meta)?,
             response: Box::new(take_counted_response(u8(meta)?, meta)?),
         },
         kind::DOUBT_REQUEST => Message::DoubtRequest {
@@ -166,12 +165,20 @@ fn take_presence(meta: &mut Bytes) -> Result<Presence, Error> {
         0 => Ok(Presence::Blank),
         1 => Ok(Presence::Begun),
         2 => Ok(Presence::OtherFounding),
+        3 => Ok(Presence::OtherFoundingWithAsker),
         _ => Err(Error::Malformed("unknown presence of a group")),
     }
 }
 
 fn take_optional_index(meta: &mut Bytes) -> Result<Option<Index>, Error> {
     take_flag(meta)?.then(|| u64(meta).map(Index)).transpose()
+}
+
+fn take_mark(meta: &mut Bytes) -> Result<DoubtMark, Error> {
+    Ok(DoubtMark {
+        nonce: u64(meta)?,
+        is_newcomer: take_flag(meta)?,
+    })
 }
 
 fn take_report(meta: &mut Bytes) -> Result<Report, Error> {
@@ -208,6 +215,7 @@ fn take_append_response(kind: u8, meta: &mut Bytes) -> Result<AppendResponse, Er
 
 fn take_join(meta: &mut Bytes) -> Result<JoinRequest, Error> {
     let incarnation = u64(meta)?;
+    let doubt = take_flag(meta)?.then(|| take_mark(meta)).transpose()?;
     // The node, its role and its address are encoded as a membership with exactly one member.
     let mut joiner = take_membership(meta)?.members.into_iter();
     match (joiner.next(), joiner.next()) {
@@ -215,6 +223,7 @@ fn take_join(meta: &mut Bytes) -> Result<JoinRequest, Error> {
             node,
             incarnation,
             member,
+            doubt,
         }),
         _ => Err(Error::Malformed("not one member who joins")),
     }

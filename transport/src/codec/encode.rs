@@ -8,7 +8,7 @@ use multiraft_engine::block::Block;
 use multiraft_engine::raft::effects::Refusal;
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::raft::message::{
-    AppendResponse, JoinRequest, Message, Presence, Report, VoteRequest,
+    AppendResponse, DoubtMark, JoinRequest, Message, Presence, Report, VoteRequest,
 };
 use multiraft_engine::types::Index;
 
@@ -84,17 +84,11 @@ fn put_message(meta: &mut BytesMut, message: &Message, blocks: &mut Vec<Bytes>) 
             outcome,
         } => put_propose_response(meta, *first_request, *count, *outcome),
         Message::ReadIndex { request } => put_kind(meta, kind::READ_INDEX, &[*request]),
-        Message::ReadIndexResponse { request, index } => {
-            put_confirmed_index(meta, kind::READ_INDEX_RESPONSE, *request, *index);
-        }
+        Message::ReadIndexResponse { request, index } => put_read_index(meta, *request, *index),
         Message::LeadershipRequest => meta.put_u8(kind::LEADERSHIP_REQUEST),
         Message::LeadershipOffer => meta.put_u8(kind::LEADERSHIP_OFFER),
         Message::WillingToLead => meta.put_u8(kind::WILLING_TO_LEAD),
         Message::WakeUp => meta.put_u8(kind::WAKE_UP),
-        Message::BarrierRequest { nonce } => put_kind(meta, kind::BARRIER_REQUEST, &[*nonce]),
-        Message::BarrierResponse { nonce, index } => {
-            put_confirmed_index(meta, kind::BARRIER_RESPONSE, *nonce, *index);
-        }
         Message::Join(request) => put_join(meta, request),
         Message::JoinRefused(reason) => {
             meta.put_u8(kind::JOIN_REFUSED);
@@ -105,8 +99,10 @@ fn put_message(meta: &mut BytesMut, message: &Message, blocks: &mut Vec<Bytes>) 
         Message::CommitNotice(report) => put_report(meta, kind::COMMIT_NOTICE, report),
         Message::HistoryRequest { nonce } => put_kind(meta, kind::HISTORY_REQUEST, &[*nonce]),
         Message::HistoryResponse(report) => put_report(meta, kind::HISTORY_RESPONSE, report),
-        Message::InDoubt { nonce, response } => {
-            put_kind(meta, kind::IN_DOUBT, &[*nonce]);
+        Message::Barrier { nonce, index } => put_kind(meta, kind::BARRIER, &[*nonce, index.0]),
+        Message::InDoubt { mark, response } => {
+            meta.put_u8(kind::IN_DOUBT);
+            put_mark(meta, *mark);
             put_message(meta, response, blocks);
         }
         Message::DoubtRequest { nonce, founders } => put_doubt_request(meta, *nonce, *founders),
@@ -128,6 +124,7 @@ fn put_doubt_response(meta: &mut BytesMut, nonce: u64, presence: Presence) {
         Presence::Blank => 0,
         Presence::Begun => 1,
         Presence::OtherFounding => 2,
+        Presence::OtherFoundingWithAsker => 3,
     });
 }
 
@@ -150,13 +147,18 @@ fn put_propose_response(
     }
 }
 
-/// Writes the response to a request for a read index or a barrier. A flag says whether the index follows.
-fn put_confirmed_index(meta: &mut BytesMut, kind: u8, request: u64, index: Option<Index>) {
-    put_kind(meta, kind, &[request]);
+/// Writes the response to a request for a read index. A flag says whether the index follows.
+fn put_read_index(meta: &mut BytesMut, request: u64, index: Option<Index>) {
+    put_kind(meta, kind::READ_INDEX_RESPONSE, &[request]);
     meta.put_u8(index.is_some().into());
     if let Some(index) = index {
         meta.put_u64_le(index.0);
     }
+}
+
+fn put_mark(meta: &mut BytesMut, mark: DoubtMark) {
+    meta.put_u64_le(mark.nonce);
+    meta.put_u8(mark.is_newcomer.into());
 }
 
 fn put_append_response(meta: &mut BytesMut, response: AppendResponse) {
@@ -210,6 +212,10 @@ fn put_vote(meta: &mut BytesMut, kind: u8, request: VoteRequest) {
 /// three are encoded as a membership with exactly one member.
 fn put_join(meta: &mut BytesMut, request: &JoinRequest) {
     put_kind(meta, kind::JOIN, &[request.incarnation]);
+    meta.put_u8(request.doubt.is_some().into());
+    if let Some(mark) = request.doubt {
+        put_mark(meta, mark);
+    }
     let joiner = [(request.node, request.member.clone())];
     put_bytes(meta, &Membership::new(joiner.into()).encode());
 }

@@ -39,8 +39,7 @@ impl Lane {
             | Message::ProposeResponse { .. }
             | Message::ReadIndex { .. }
             | Message::ReadIndexResponse { .. }
-            | Message::BarrierRequest { .. }
-            | Message::BarrierResponse { .. }
+            | Message::Barrier { .. }
             | Message::MembershipRequest
             | Message::RemovalNotice(_)
             | Message::CommitNotice(_)

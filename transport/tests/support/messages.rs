@@ -8,7 +8,7 @@ use multiraft_engine::raft::formats::Announcement;
 use multiraft_engine::raft::lineage::{HistorySummary, Lineage, Mark};
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::raft::message::{
-    AppendResponse, JoinRefusal, JoinRequest, Message, Presence, Report, VoteRequest,
+    AppendResponse, DoubtMark, JoinRefusal, JoinRequest, Message, Presence, Report, VoteRequest,
 };
 use multiraft_engine::types::{GroupId, Index, Term};
 use multiraft_transport::Error;
@@ -168,6 +168,10 @@ fn rare_messages() -> Vec<Message> {
             node: id(6),
             incarnation: 76,
             member: member(6),
+            doubt: Some(DoubtMark {
+                nonce: 12,
+                is_newcomer: true,
+            }),
         })),
     ];
     let reasons = [
@@ -219,20 +223,18 @@ fn extension_messages() -> Vec<Message> {
         Message::LeadershipOffer,
         Message::WillingToLead,
         Message::WakeUp,
-        Message::BarrierRequest { nonce: 12 },
-        Message::BarrierResponse {
+        Message::Barrier {
             nonce: 12,
-            index: Some(Index(6)),
-        },
-        Message::BarrierResponse {
-            nonce: 12,
-            index: None,
+            index: Index(6),
         },
         Message::CommitNotice(report.clone()),
         Message::HistoryRequest { nonce: 12 },
         Message::HistoryResponse(report),
         Message::InDoubt {
-            nonce: 12,
+            mark: DoubtMark {
+                nonce: 12,
+                is_newcomer: false,
+            },
             response: Box::new(Message::PreVoteResponse { granted: true }),
         },
         Message::DoubtRequest {

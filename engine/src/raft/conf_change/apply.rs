@@ -50,11 +50,12 @@ impl Membership {
             let outgoing = next.joint.as_ref().map(|joint| &joint.outgoing);
             outgoing.is_some_and(|half| half.contains_key(id))
         };
-        // A member that one change removes and adds again counts as new, so its earlier incarnation is dropped. A voter of the old
-        // half never counts as new.
+        // A member that one change replaces, or removes and adds again, counts as new, so its earlier incarnation is dropped. A voter
+        // of the old half never counts as new.
         let is_new = |id: &NodeId| {
-            let has_remove_step = change.changes.contains(&Change::Remove(*id));
-            (has_remove_step || !self.members.contains_key(id)) && !is_outgoing_voter(id)
+            let ends_record = [Change::Remove(*id), Change::Replace(*id)];
+            let has_ending_step = change.changes.iter().any(|step| ends_record.contains(step));
+            (has_ending_step || !self.members.contains_key(id)) && !is_outgoing_voter(id)
         };
         let stays = |id: &NodeId| next.members.contains_key(id) || is_outgoing_voter(id);
         let recorded = self.incarnations.iter();
@@ -127,7 +128,7 @@ impl Membership {
                     self.members.remove(&id);
                     continue;
                 }
-                Change::Update(id) => {
+                Change::Update(id) | Change::Replace(id) => {
                     self.update_address(id, change);
                     continue;
                 }

@@ -43,6 +43,7 @@ impl ConfChange {
                 Change::Witness(id) => (3, id),
                 Change::Remove(id) => (4, id),
                 Change::Update(id) => (5, id),
+                Change::Replace(id) => (6, id),
             };
             out.put_u8(kind);
             out.put_u32_le(id.get());
@@ -107,6 +108,7 @@ fn take_change(bytes: &mut &[u8]) -> Result<Change, MembershipError> {
         3 => Ok(Change::Witness(id)),
         4 => Ok(Change::Remove(id)),
         5 => Ok(Change::Update(id)),
+        6 => Ok(Change::Replace(id)),
         _ => Err(MembershipError::Malformed),
     }
 }

@@ -42,7 +42,9 @@ fn group(text: &str) -> Membership {
             Change::Voter(_) => MemberRole::Voter,
             Change::Learner(_) => MemberRole::Learner,
             Change::Witness(_) => MemberRole::Witness,
-            Change::Remove(_) | Change::Update(_) => panic!("{step:?} is no role"),
+            Change::Remove(_) | Change::Update(_) | Change::Replace(_) => {
+                panic!("{step:?} is no role")
+            }
         };
         let host = format!("n{}", step.node());
         let address = address(&host);
@@ -335,7 +337,7 @@ fn every_byte_out_of_range_is_refused() {
         ("an unknown transition", 1, vec![3]),
         ("a change more than there are", 10, vec![9]),
         ("kind 0", 12, vec![0]),
-        ("kind 6", 12, vec![6]),
+        ("kind 7", 12, vec![7]),
         ("a change of node 0", 13, vec![0; 4]),
         ("an address more than there are", 17, vec![9]),
         ("an address of node 0", 19, vec![0; 4]),

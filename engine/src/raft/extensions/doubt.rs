@@ -18,6 +18,16 @@
 //! The barrier follows each entry that the replica can have acknowledged. It also ends each election in which the replica can have voted:
 //! the candidate's log lacks the barrier, so the quorum that holds it refuses its votes. A confirmed commit index would not do that.
 //!
+//! # Newcomers
+//!
+//! A **newcomer** has begun without a log in a running group: by a join, or after a wipe or a repair. It is in doubt too, because its
+//! node may have been a member before. Unlike other replicas in doubt, it has certainly forgotten what that member knew. The votes of all
+//! voters therefore count with a newcomer's only if each quorum has a sure voter. Otherwise:
+//!
+//! 1. K is down while the group {J, K, L} moves to other nodes.
+//! 2. The group moves back to J and L, which make empty replicas.
+//! 3. K returns with its old configuration. J and L elect it, and the group has two histories.
+//!
 //! | Part | Subject |
 //! |---|---|
 //! | `doubt/counting.rs` | The rule of quorums, for votes and commits |
@@ -34,7 +44,7 @@ use self::inquiry::Inquiry;
 pub(in crate::raft) use self::peers::PeerDoubt;
 use crate::description::Certainty;
 use crate::raft::Group;
-use crate::raft::message::Message;
+use crate::raft::message::{DoubtMark, Message};
 use crate::types::{Index, Term};
 
 /// The state of a replica in doubt.
@@ -42,8 +52,8 @@ use crate::types::{Index, Term};
 pub(in crate::raft) struct Doubt {
     /// The random number of this doubt. A response with another number was meant for an earlier doubt, or an earlier process.
     nonce: u64,
-    /// Whether the only cause is that the replica was created blank.
-    is_founding: bool,
+    /// The cause of the doubt. It is never [`Certainty::Sure`].
+    certainty: Certainty,
     /// The newest barrier that a leader has named.
     barrier: Option<(Term, Index)>,
     inquiry: Inquiry,
@@ -52,17 +62,25 @@ pub(in crate::raft) struct Doubt {
 impl Doubt {
     /// Returns the doubt of a replica with this certainty, if it has one.
     pub(in crate::raft) fn new(certainty: Certainty, nonce: u64) -> Option<Box<Self>> {
-        let is_founding = match certainty {
-            Certainty::Sure => return None,
-            Certainty::Founding => true,
-            Certainty::InDoubt => false,
-        };
-        Some(Box::new(Self {
-            nonce,
-            is_founding,
-            barrier: None,
-            inquiry: Inquiry::default(),
-        }))
+        (certainty != Certainty::Sure).then(|| {
+            Box::new(Self {
+                nonce,
+                certainty,
+                barrier: None,
+                inquiry: Inquiry::default(),
+            })
+        })
+    }
+
+    fn is_founding(&self) -> bool {
+        self.certainty == Certainty::Founding
+    }
+
+    fn to_mark(&self) -> DoubtMark {
+        DoubtMark {
+            nonce: self.nonce,
+            is_newcomer: self.certainty == Certainty::Newcomer,
+        }
     }
 
     /// Marks an outgoing message, if its receiver would count it for a quorum.
@@ -74,7 +92,7 @@ impl Doubt {
             return message;
         }
         Message::InDoubt {
-            nonce: self.nonce,
+            mark: self.to_mark(),
             response: Box::new(message),
         }
     }
@@ -83,35 +101,40 @@ impl Doubt {
 impl Group {
     /// Returns whether the replica remembers all its promises.
     pub fn certainty(&self) -> Certainty {
-        match &self.doubt {
-            None => Certainty::Sure,
-            Some(doubt) if doubt.is_founding => Certainty::Founding,
-            Some(_) => Certainty::InDoubt,
-        }
+        (self.doubt.as_ref()).map_or(Certainty::Sure, |doubt| doubt.certainty)
+    }
+
+    /// Returns what the replica tells its peers of its doubt.
+    pub(in crate::raft) fn doubt_mark(&self) -> Option<DoubtMark> {
+        self.doubt.as_ref().map(|doubt| doubt.to_mark())
     }
 
     /// Puts the replica into doubt, because its node has found that it runs on an older copy of its data.
     pub(in crate::raft) fn on_rollback(&mut self) {
-        if self.is_stopped() || self.certainty() == Certainty::InDoubt {
+        // A running doubt began after the node's start, and so covers the rollback.
+        let is_covered = matches!(self.certainty(), Certainty::InDoubt | Certainty::Newcomer);
+        if self.is_stopped() || is_covered {
             return;
         }
         self.history.needs_write = true;
-        if let Some(barrier) = self.lifecycle.barrier_mut() {
-            barrier.position = None; // A joining replica counts for nothing until it has a new one.
-            return;
-        }
         self.become_follower(self.term(), None);
         self.doubt = Doubt::new(Certainty::InDoubt, self.rng.random());
         self.ask_voters();
     }
 
     /// Records the barrier that the leader of `term` has named.
-    pub(in crate::raft) fn on_barrier_in_doubt(&mut self, nonce: u64, term: Term, index: Index) {
+    pub(in crate::raft) fn on_barrier(&mut self, nonce: u64, term: Term, index: Index) {
         if let Some(doubt) = self.doubt.as_mut().filter(|doubt| doubt.nonce == nonce)
             && doubt.barrier.is_none_or(|(known, _)| known < term)
         {
             doubt.barrier = Some((term, index));
         }
+    }
+
+    /// Returns the barrier that the leader of the current term has named.
+    pub(in crate::raft) fn barrier_in_term(&self) -> Option<Index> {
+        let (term, index) = self.doubt.as_ref()?.barrier?;
+        (term == self.term()).then_some(index)
     }
 
     /// Ends the doubt if the barrier is committed. Called after each input.
@@ -126,11 +149,15 @@ impl Group {
             // The replica may have forgotten a promise to grant no vote, on which the leader's lease still rests.
             self.election.promise_elapsed = 0;
             self.end_doubt();
+            if !self.log.needs_or_restores_snapshot() {
+                self.continue_join(); // a learner or a new witness may now get its vote
+            }
         }
     }
 
-    fn end_doubt(&mut self) {
+    pub(in crate::raft) fn end_doubt(&mut self) {
         assert!(self.doubt.take().is_some(), "only a doubt can end");
+        assert!(!self.must_join(), "only a replica with a log is sure");
         self.history.needs_write = true;
     }
 }

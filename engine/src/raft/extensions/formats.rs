@@ -154,14 +154,8 @@ impl Group {
         // and only one can be pending at a time. A node with incarnation 0 has none to record.
         let is_incarnation_settled =
             self.incarnation == 0 || self.membership.incarnations.contains_key(&self.node);
-        // A node that has lost its disk *rejoins*: the group removes it, and adds it again. `rejoin_target` is set until the replica has
-        // its former role back. The announcement waits until then, so that its absence reveals an unfinished rejoin. For example:
-        // 1. A voter loses its disk, and is added again as a learner.
-        // 2. The node loses its disk once more, before the promotion.
-        // 3. `Group::choose_rejoin_target` finds a learner without an announcement, and concludes that the node should be a voter.
-        let is_rejoining = self.rejoin_target().is_some();
         // A replica that cannot apply entries would never see its announcement take effect, and would repeat it forever.
-        applies_commands && is_incarnation_settled && !is_rejoining && !self.cannot_apply()
+        applies_commands && is_incarnation_settled && !self.cannot_apply()
     }
 
     /// Counts a tick, and announces this node's format if that is necessary.

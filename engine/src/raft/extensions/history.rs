@@ -182,9 +182,6 @@ impl Group {
     /// Each leader needs a check. A candidate needs one only in the two cases below, and only if this replica's history is *established*:
     /// its membership records any incarnation, or it has both a lineage and a committed entry.
     fn needs_check(&self, sender: Sender, message: &Message) -> bool {
-        if self.is_quarantined() {
-            return false; // A quarantined replica may have lost votes or entries, so it neither follows nor votes.
-        }
         if is_from_leader(message) {
             return !self.is_verified_leader(sender);
         }

@@ -6,10 +6,11 @@
 //! | The node is | It asks to be | The leader |
 //! |---|---|---|
 //! | Not a member | A voter or a learner | Adds it as a learner. |
-//! | Not a member | A witness, which votes but stores no data | Adds it as a witness, once the request is repeated. |
+//! | Not a member | A witness, which votes but stores no data | Ends its doubt, and adds it as a witness once the request is repeated. |
 //! | A learner | A voter | Promotes it, once it has caught up (thesis §4.2.1). |
 //! | A member | At another address | Updates the address. |
-//! | A member whose disk was wiped | Anything | Removes it, and then adds it as a new node. |
+//! | A member whose disk was wiped | In its role | Records its new incarnation, once the request is repeated. |
+//! | The same | In another role | Removes it. Its next request is that of a new node. |
 //!
 //! The leader recognizes a wiped disk by the node's **incarnation**, the random id of its data directory. The group records the
 //! incarnation of each member ([`super::incarnation`]), and each request includes that of its sender.
@@ -17,13 +18,10 @@
 //! # From a new replica to a voter
 //!
 //! 1. The new replica sends `Join` to any member, which forwards it to the leader.
-//! 2. The replica also asks the leader for the commit index, which a quorum confirms. This index is the replica's **barrier**. The
-//!    replica refuses any candidate or snapshot that is behind the barrier. Its node may have been a member before, and its vote
-//!    could otherwise elect a candidate that lacks entries which the earlier replica helped to commit ([`super::barrier`]).
-//! 3. The leader adds the node as a learner, and sends it appends.
-//! 4. The replica accepts no entries yet. Once it has its barrier, it asks for a snapshot.
-//! 5. The replica installs the snapshot, and regards itself as a member from then on. Until then it is *joining*, and never campaigns.
-//! 6. The learner sends `Join` again, and the leader promotes it.
+//! 2. The leader adds the node as a learner, and sends it appends.
+//! 3. The replica accepts no entries yet, and asks for a snapshot. It is *joining* until it has installed one, and never campaigns.
+//! 4. The replica's node may have been a member before, so the replica is [in doubt](super::doubt#newcomers) until it has its barrier.
+//! 5. The learner sends `Join` again, and the leader promotes it.
 
 mod goal;
 
@@ -36,7 +34,7 @@ use crate::raft::message::{JoinRefusal, JoinRequest, Message};
 use crate::raft::{Group, Joins, Role};
 use crate::types::{Index, NodeId};
 
-/// The leader adds a witness or removes a wiped member only on a repeated join request, which shows that the sender still runs. A
+/// The leader adds a witness or replaces a wiped member only on a repeated join request, which shows that the sender still runs. A
 /// request counts as a repetition only if it arrives at least this many ticks after the previous one. Closer requests may be old ones
 /// that were delayed together.
 const MIN_REPEAT_TICKS: u64 = 2;
@@ -107,30 +105,7 @@ impl Group {
         let new_membership = self.membership.changed(&change, self.log.last().next());
         new_membership.map_err(JoinRefusal::from)?;
         self.try_append_conf_change(&change);
-        if is_removal && let Role::Leader(leader) = &mut self.role {
-            leader.pending_rejoin = Some(Box::new(request.clone())); // `add_wiped_node_again` continues from here.
-        }
         Ok(())
-    }
-
-    /// Adds a wiped node as soon as the removal of its former incarnation is applied.
-    ///
-    /// The leader does not wait for another request, because the time between the removal and the addition must be short. Otherwise:
-    ///
-    /// 1. The node is wiped again in that time, and forgets that it was rejoining.
-    /// 2. The node finds that the group does not list it, as if it had left on purpose.
-    /// 3. The node does not rejoin by itself.
-    pub(in crate::raft) fn add_wiped_node_again(&mut self) {
-        let Role::Leader(leader) = &mut self.role else {
-            return;
-        };
-        let is_removal_applied = leader.pending_conf_change <= self.log.applied();
-        if let Some(request) = leader.pending_rejoin.take_if(|_| is_removal_applied)
-            && !self.configuration.contains(request.node)
-            && let Err(reason) = self.append_join_change(&request)
-        {
-            self.send(request.node, Message::JoinRefused(reason));
-        }
     }
 
     /// Returns the next change for a join request, or `None` if no change is needed or due. The table in the module's header lists
@@ -141,31 +116,44 @@ impl Group {
         if members.any(|(id, other)| *id != node && other.address == requested.address) {
             return Err(JoinRefusal::AddressTaken);
         }
-        let Some(current) = self.membership.members.get(&node) else {
-            if self.limits.joins == Joins::Invited {
-                return Err(JoinRefusal::NotInvited); // In this mode, a node cannot become a member by its own request.
-            }
+        let is_wiped = self
+            .membership
+            .has_other_incarnation(node, request.incarnation);
+        let current = self.membership.members.get(&node);
+        if (is_wiped || current.is_none()) && self.limits.joins == Joins::Invited {
+            return Err(JoinRefusal::NotInvited); // In this mode, a node cannot become a member by its own request.
+        }
+        let Some(current) = current else {
             return Ok(Some(match requested.role {
                 MemberRole::Voter | MemberRole::Learner => {
                     self.start_join_round(request); // The snapshot transfer is the learner's first round of catching up.
                     Change::Learner(node)
                 }
-                MemberRole::Witness if self.start_round_and_check_repeat(request) => {
-                    Change::Witness(node)
-                }
+                MemberRole::Witness if self.may_add_witness(request) => Change::Witness(node),
                 MemberRole::Witness => return Ok(None),
             }));
         };
-        let incarnation = request.incarnation;
-        if self.membership.has_other_incarnation(node, incarnation) {
-            // The node seems to be wiped. The recorded incarnation is removed only on two conditions:
+        if is_wiped {
+            let is_promotion =
+                (current.role, requested.role) == (MemberRole::Learner, MemberRole::Voter);
+            let change = if current.role == requested.role || is_promotion {
+                Change::Replace(node)
+            } else {
+                Change::Remove(node)
+            };
+            // The recorded incarnation is given up only on four conditions:
+            // - The sender is a newcomer. Any other replica would count at once, without the entries of the recorded incarnation.
             // - The request is repeated. That gives the sender time to check that no other process with its node id runs at the
             //   recorded address.
             // - The recorded incarnation has not responded to the leader recently. If it still responds, it is the node's current
             //   incarnation, and the request is a delayed one from an older incarnation.
-            let may_remove =
-                self.start_round_and_check_repeat(request) && !self.has_responded_recently(node);
-            return Ok(may_remove.then_some(Change::Remove(node)));
+            // - The other voters are a quorum now. The change could otherwise wait until the recorded incarnation has returned, and
+            //   would then exclude it.
+            let is_due = request.doubt.is_some_and(|mark| mark.is_newcomer)
+                && self.start_round_and_check_repeat(request)
+                && !self.has_responded_recently(node)
+                && self.has_sure_quorum_without(node);
+            return Ok(is_due.then_some(change));
         }
         if current.role == requested.role {
             let has_moved = current.address != requested.address;
@@ -173,11 +161,24 @@ impl Group {
         }
         match (current.role, requested.role) {
             (MemberRole::Learner, MemberRole::Voter) => {
-                let has_caught_up = self.start_round_and_check_caught_up(request);
+                let has_caught_up =
+                    self.start_round_and_check_caught_up(request) && !self.is_in_doubt(node);
                 Ok(has_caught_up.then_some(Change::Voter(node)))
             }
             _ => Err(JoinRefusal::OtherRole), // A join request can cause no other change of role.
         }
+    }
+
+    /// Whether a new witness is sure, and has repeated its request. For a witness in doubt, takes the next step that ends the doubt.
+    fn may_add_witness(&mut self, request: &JoinRequest) -> bool {
+        let Some(mark) = request.doubt else {
+            return self.start_round_and_check_repeat(request);
+        };
+        // The request that follows the snapshot repeats the one that has caused the barrier.
+        if !self.prepare_witness(request.node, mark) {
+            self.start_join_round(request);
+        }
+        false
     }
 
     /// Whether the member with this id has responded within the last election timeout.
@@ -191,6 +192,13 @@ impl Group {
         };
         let peer = leader.peers.get(&node);
         peer.is_some_and(|peer| peer.is_heard_since(one_timeout_ago))
+    }
+
+    /// Whether the sure voters that have responded recently are a quorum without this member.
+    fn has_sure_quorum_without(&self, node: NodeId) -> bool {
+        let is_present = |id| id == self.node || self.has_responded_recently(id);
+        (self.configuration)
+            .has_quorum_of(|id| id != node && is_present(id) && !self.is_in_doubt(id))
     }
 
     /// Starts a learner's next round, and returns whether the learner has caught up in the previous one (thesis §4.2.1).
@@ -226,18 +234,19 @@ impl Group {
         interval.is_some_and(|interval| (MIN_REPEAT_TICKS..=timeout_ticks).contains(&interval))
     }
 
-    /// Returns the wiped node that this leader is about to add again, and that node's new incarnation.
-    pub(crate) fn pending_rejoin_incarnation(&self) -> Option<(NodeId, u64)> {
-        let Role::Leader(leader) = &self.role else {
+    /// Returns the wiped node whose incarnation a pending change replaces, and its new incarnation.
+    pub(crate) fn pending_replacement(&mut self) -> Option<(NodeId, u64)> {
+        self.log.seal(); // The log lists a change only when it is sealed.
+        let (_, change) = self.log.unapplied_conf_changes().next()?;
+        let [Change::Replace(node)] = change.changes[..] else {
             return None;
         };
-        let request = leader.pending_rejoin.as_ref()?;
-        Some((request.node, request.incarnation))
+        Some((node, *change.incarnations.get(&node)?))
     }
 
     /// Lets a wiped node's next request count as a repetition, however soon it follows.
     ///
-    /// A wiped node must rejoin all its groups. Once one group has accepted the new incarnation (`pending_rejoin_incarnation`), the
+    /// A wiped node must rejoin all its groups. Once one group has accepted the new incarnation (`pending_replacement`), the
     /// event loop calls this function for the node's other groups. The function backdates the previous request by up to
     /// [`MIN_REPEAT_TICKS`].
     pub(crate) fn skip_rejoin_delay(&mut self, node: NodeId, incarnation: u64) {

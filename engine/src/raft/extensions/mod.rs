@@ -6,11 +6,9 @@
 //! | Subject | Module | Rule |
 //! |---|---|---|
 //! | Membership changes | [`joining`] | A node asks to be added. It is a learner until it has caught up, and is then promoted. |
-//! | | [`barrier`] | A joining replica counts for no quorum until it has received a recent committed index from the group. |
 //! | | [`removal`] | A removed replica is deleted only when a quorum has applied its removal. |
-//! | Data loss | [`doubt`] | A replica that may have forgotten a promise counts only together with all other voters. |
+//! | Data loss | [`doubt`] | A replica that is new or may have forgotten a promise counts only together with all other voters. |
 //! | | [`incarnation`] | A group records the id of each member's data directory, so a wiped node cannot vote. |
-//! | | [`quarantine`] | A replica whose log a repair has discarded counts for no quorum, and asks for its own removal. |
 //! | | [`refill`] | A replica that has lost its state machine's data, but not its log, still votes, and gets a snapshot. |
 //! | | [`lineage`], [`history`], [`conflict`] | A replica refuses the leader of a recreated or rolled-back copy of its group. |
 //! | | [`recovery`] | An operator shrinks a group that has lost its quorum. |
@@ -21,7 +19,6 @@
 //! | | [`prefetch`] | While one replica handles its input, the memory of the next one is loaded into the CPU cache. |
 //! | Upgrades | [`formats`] | A group uses a new version of the state machine's commands only when all members support it. |
 
-pub(super) mod barrier;
 pub(super) mod conflict;
 pub(super) mod doubt;
 pub mod formats;
@@ -31,7 +28,6 @@ pub mod joining;
 pub mod lineage;
 pub(super) mod placement;
 pub(super) mod prefetch;
-pub(super) mod quarantine;
 pub(super) mod quiescence;
 pub mod recovery;
 pub(super) mod refill;

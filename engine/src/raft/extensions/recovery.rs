@@ -77,11 +77,39 @@ impl Group {
     /// A follower can still list the lost members: it may be joining, or may not have applied their removal. Its response would tell
     /// them the new term, with the result that [`Self::own_recovery_excludes`] describes.
     ///
-    /// A replica that has only voted in the recovery does respond to members. That recovery may have failed, and they may need its vote.
+    /// A replica that has only voted in the recovery ignores members too, until it has [withdrawn](Self::withdraw_recovery_vote) that vote.
     pub(in crate::raft) fn hides_term_from(&self, peer: NodeId, term: Term) -> bool {
-        let predates = |later| recovery_count(term) < recovery_count(later);
-        let has_heard_leader = || self.leader.is_some() || predates(self.log.last_term());
-        predates(self.term())
-            && (!self.configuration.contains(peer) || self.must_join() || has_heard_leader())
+        // The candidate of a recovery hears only its survivors.
+        let may_back_recovery =
+            || self.survivors().is_none() && (self.vote().is_some() || !self.is_term_durable());
+        recovery_count(term) < recovery_count(self.term())
+            && (self.excludes_for_good(peer, term) || may_back_recovery())
+    }
+
+    /// Whether a recovery may have succeeded without this peer, whose term predates it.
+    fn excludes_for_good(&self, peer: NodeId, term: Term) -> bool {
+        let has_heard_leader =
+            self.leader.is_some() || recovery_count(term) < recovery_count(self.log.last_term());
+        !self.configuration.contains(peer) || self.must_join() || has_heard_leader
+    }
+
+    /// Enters the next term, if a member from before a recovery has sent a message, and the recovery's candidate has gone silent.
+    ///
+    /// The recovery may have failed, and its lost members may then need this replica's vote. A recovery commits only what each survivor
+    /// holds, so it can no longer succeed once this replica has left its term. The replica may then tell its term to any member.
+    pub(in crate::raft) fn withdraw_recovery_vote(&mut self, peer: NodeId, term: Term) {
+        // The candidate repeats its request at each tick, and each grant resets the election timer.
+        let is_candidate_silent = self.election.elapsed >= self.limits.election_ticks / 2;
+        if self.vote().is_some()
+            && is_candidate_silent
+            && self.survivors().is_none()
+            && !self.excludes_for_good(peer, term)
+        {
+            self.become_follower(self.term().next(), None);
+        }
+    }
+
+    fn is_term_durable(&self) -> bool {
+        self.writes.hard_state.term == self.term() && self.writes.pending.is_empty()
     }
 }

@@ -13,7 +13,7 @@
 //! | A newer program wrote the next entry. | The replica *halts*: it applies nothing until its node is upgraded. |
 //!
 //! In all four cases, the replica still knows its term, its vote and the terms of its entries. It therefore votes and acknowledges
-//! entries as before, and a group of two recovers without an operator. [`super::quarantine`] covers the loss of that knowledge.
+//! entries as before, and a group of two recovers without an operator. [`super::doubt`] covers the loss of that knowledge.
 //!
 //! Such a replica should not lead, because it could not apply the entries that it would commit. However, only a leader sends snapshots,
 //! and this replica may be the only member that can win an election. For example, it has the longer log of the only two running

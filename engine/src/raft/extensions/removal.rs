@@ -23,7 +23,6 @@
 //!
 //! A removal notice also tells a replica that the group continues without it in these cases:
 //!
-//! - The replica is [**quarantined**](super::quarantine): it may have lost votes or entries, and has asked for its own removal.
 //! - The node's disk was wiped. Each data directory has a random id, its [**incarnation**](super::incarnation), and the membership
 //!   still records the id of the earlier directory.
 //! - An operator has forced a minority of the group to continue alone ([quorum recovery](super::recovery)).
@@ -110,9 +109,8 @@ impl Group {
         // A learner that waits for its promotion has its snapshot, so it does ask. The promotion may be committed without its knowledge,
         // and the group may have no other possible leader.
         let is_new_replica = self.must_join() && self.is_join_pending();
-        let is_exempt = self.is_quarantined() || is_new_replica; // `quarantine.rs` sends the requests of a quarantined replica.
         let needs_more_notices = self.tick_uncounted();
-        if is_exempt || !(is_period_over || needs_more_notices) {
+        if is_new_replica || !(is_period_over || needs_more_notices) {
             return;
         }
         for to in self.known_peers() {

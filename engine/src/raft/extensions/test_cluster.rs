@@ -1,4 +1,4 @@
-//! An in-memory cluster of three Raft replicas, for the unit tests of the extensions `history`, `conflict`, `barrier` and `doubt`.
+//! An in-memory cluster of three Raft replicas, for the unit tests of the extensions `history`, `conflict` and `doubt`.
 //!
 //! A group that is restored from old disks, or bootstrapped twice, can have two logs with different entries at the same index and
 //! term. The extensions detect such different *histories*, and use these terms:

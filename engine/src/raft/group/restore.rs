@@ -4,10 +4,9 @@
 //!
 //! - A **member** takes part in Raft at once.
 //! - A **joining** replica is new to a running group, and waits for its first snapshot.
-//! - A **quarantined** replica may have lost votes or entries on its disk, and must join its group again.
+//! - A **quarantined** replica has lost its log in a repair, and waits for a snapshot too.
 //!
-//! The last two cannot tell from their own logs what the group has committed. They first ask the group for a recent commit index,
-//! their **barrier**.
+//! The last two are [newcomers](crate::raft::extensions::doubt#newcomers).
 //!
 //! Each group has a **preferred leader**, a voter that the group's id selects. This spreads the leaders of many groups over the nodes.
 
@@ -16,13 +15,11 @@ use std::sync::Arc;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::description::{Description, Standing};
-use crate::raft::extensions::barrier::Barrier;
+use crate::description::{Certainty, Description, Standing};
 use crate::raft::extensions::doubt::Doubt;
 use crate::raft::extensions::formats::NodeFormat;
 use crate::raft::extensions::history::History;
 use crate::raft::extensions::incarnation::Identity;
-use crate::raft::extensions::quarantine::Quarantine;
 use crate::raft::extensions::quiescence::Quiescence;
 use crate::raft::follower::MatchedAppend;
 use crate::raft::lifecycle::Lifecycle;
@@ -65,42 +62,41 @@ impl Group {
             is_witness,
             membership,
             lineage,
-            barrier: stored_barrier,
             certainty,
             ..
         } = description;
-        let history = History::restore(lineage, &membership, seed, own.incarnation);
-        let mut rng = SmallRng::seed_from_u64(seed);
-        // A term above `MAX_TERM` shows that the disk is damaged. The hard state is then discarded, and the replica is quarantined.
+        let mut history = History::restore(lineage, &membership, seed, own.incarnation);
+        let rng = SmallRng::seed_from_u64(seed);
+        // Release 0.5.0 has also quarantined replicas with entries, whose disk had gone back.
+        let has_log = match standing {
+            Standing::Quarantined => log.last() > Index::ZERO,
+            Standing::Joining | Standing::Left | Standing::Member => standing == Standing::Member,
+        };
+        // A term above `MAX_TERM` shows that the disk is damaged. The hard state is then discarded.
         let hard_state = Some(stored.hard_state).filter(|state| state.term <= MAX_TERM);
-        let is_quarantined = standing == Standing::Quarantined || hard_state.is_none();
-        let hard_state = hard_state.unwrap_or_default();
+        let certainty = match certainty {
+            _ if !has_log => Certainty::Newcomer,
+            Certainty::Sure | Certainty::Founding if hard_state.is_none() => Certainty::InDoubt,
+            stored => stored,
+        };
+        history.needs_write = hard_state.is_none();
+        let hard_state = hard_state.unwrap_or(HardState {
+            term: log.last_term(),
+            ..HardState::default()
+        });
         let mut lifecycle = Lifecycle::default();
-        // A quarantined or joining replica is no member yet, and needs a barrier. The random number identifies its request for one.
-        // Only a joining replica may reuse a barrier that it has stored before the restart.
-        if is_quarantined {
-            lifecycle.await_membership(
-                Barrier::new(rng.random(), None),
-                Some(Quarantine::default()),
-            );
-        } else if standing == Standing::Joining {
-            lifecycle.await_membership(Barrier::new(rng.random(), stored_barrier), None);
-        }
-        if lifecycle.is_member() {
+        if has_log {
             // A stored membership proves that its entry is committed, even if the stored commit index is older. Without this rule:
             // 1. A single voter adds a peer that has no state yet, and crashes.
             // 2. After the restart it regards the entry as uncommitted, and needs the peer's acknowledgement.
             // 3. The peer needs a snapshot that lists it as a member. No such snapshot can be taken before the entry is committed.
             log.commit_to(membership.index.min(log.last()));
-        } else if standing != Standing::Quarantined || log.last() == Index::ZERO {
-            // A joining or quarantined replica has no usable data in its state machine, so it applies nothing until a snapshot arrives.
-            //
-            // The exception is a replica that was stored as quarantined and has entries. Its disk was restored from an older
-            // copy, so the state machine's data is old, but still matches the log.
-            log.mark_state_lost();
+        } else {
+            lifecycle.await_snapshot(standing == Standing::Quarantined);
+            log.mark_state_lost(); // the replica applies nothing until a snapshot arrives
         }
-        let is_new_initial_member = lifecycle.is_member() && log.last() == Index::ZERO;
-        let doubt = Doubt::new(certainty, history.nonce).filter(|_| lifecycle.is_member());
+        let is_new_initial_member = has_log && log.last() == Index::ZERO;
+        let doubt = Doubt::new(certainty, history.nonce);
         let mut group = Self {
             id: stored.group,
             node: own.node,
@@ -173,9 +169,8 @@ impl Group {
             is_witness: self.is_witness,
             membership: self.membership().clone(),
             lineage: self.history.lineage.clone(),
-            barrier: self.barrier_to_store(),
             rejoin_target: self.rejoin_target().cloned(),
-            is_exporting: self.membership_after_export().is_some(),
+            stop: self.stop_to_store(),
             certainty: self.certainty(),
             rollbacks: 0, // the shard knows this number
         }

@@ -8,7 +8,7 @@ impl Group {
     /// Scans the log for pending configuration changes after a restart. `source` reads the entries from the disk.
     ///
     /// A restarted replica does not know which of its unapplied entries are configuration changes. Most replicas find out as they apply
-    /// the entries. A replica runs the scan only if it needs to know earlier, which happens in six cases:
+    /// the entries. A replica runs the scan only if it needs to know earlier, which happens in five cases:
     ///
     /// - The replica leads. It accepts no proposal and commits nothing until the scan is complete.
     /// - A peer reports that the group has removed the replica. The report counts only if that peer has applied the last change in
@@ -17,20 +17,12 @@ impl Group {
     ///   election ([`refill`](crate::raft::extensions::refill)).
     /// - The log may hold an uncommitted change. The replica must inspect that change before it acknowledges entries, because the
     ///   change could remove the last voter that has the state machine's data.
-    /// - The replica may have to issue a [*barrier*](crate::raft::extensions::barrier) in place of the leader. A barrier is a committed
-    ///   index that a new member needs before it may vote. Whether the replica may issue one depends on the pending changes.
     /// - A [doubt](crate::raft::extensions::doubt) may make the replica need the votes of the voters that a pending change adds.
     pub(in crate::raft) fn scan_for_conf_changes(&mut self, source: &mut dyn Source) {
         if !self.log.has_unscanned_entries() {
             return;
         }
         let is_leader = matches!(self.role, Role::Leader(_));
-        // The leader normally issues barriers, after a quorum has confirmed its commit index. That may be impossible if the group has
-        // no leader, or if the leader is *demoted* (is no longer a voter). A voter that belongs to every quorum then issues them. Such
-        // a voter has all committed entries, so it needs no confirmation.
-        let has_demoted_leader = self.leader.is_some_and(|id| !self.configuration.votes(id));
-        let may_issue_barrier = (self.is_leaderless_voter() || has_demoted_leader)
-            && self.configuration.is_in_every_quorum(self.node);
         let has_unchecked_removal_notice = self
             .lifecycle
             .removal_notices()
@@ -40,8 +32,7 @@ impl Group {
             || has_unchecked_removal_notice
             || may_lead_without_state
             || self.must_scan_before_acknowledging()
-            || (self.leader.is_none() && self.campaigns_in_doubt())
-            || may_issue_barrier;
+            || (self.leader.is_none() && self.campaigns_in_doubt());
         // The scan reads all unapplied entries, so they must all be readable. `unreadable` is the last index whose read has failed.
         let can_scan = self.log.unreadable() <= self.log.applied();
         if !is_needed || !can_scan {

@@ -103,10 +103,10 @@ impl Group {
     ///
     /// A voter's responses do not count if both of these hold:
     ///
-    /// - A pending configuration change takes its vote away.
+    /// - A pending configuration change takes its vote away, or it is a newcomer.
     /// - It has declined this leader's snapshot.
     ///
-    /// That voter's node may already have replaced its replica with an empty one, which responds but cannot help to commit any entry.
+    /// Such a voter has an empty replica, which responds but cannot help to commit any entry.
     fn check_quorum_active(&mut self) -> bool {
         let pending = self.pending_configuration();
         let is_losing_vote = |id| pending.as_ref().is_some_and(|(_, next)| !next.votes(id));
@@ -116,7 +116,8 @@ impl Group {
         let node = self.node;
         let is_active = |id| {
             let peer = leader.peers.get(&id);
-            let counted = peer.filter(|peer| !(peer.has_declined_snapshot && is_losing_vote(id)));
+            let may_be_empty = is_losing_vote(id) || self.is_newcomer(id);
+            let counted = peer.filter(|peer| !(peer.has_declined_snapshot && may_be_empty));
             id == node || counted.is_some_and(|peer| peer.recent_active)
         };
         let has_quorum = self.has_quorum_despite_doubts(is_active);

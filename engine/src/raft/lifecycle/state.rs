@@ -3,20 +3,15 @@
 //! Most replicas are ordinary **members**. The other states are:
 //!
 //! - **Joining**: The replica is new, and has not installed its first snapshot yet.
-//! - **Quarantined**: The replica may have lost votes or entries. It never votes, and must leave the group and join again.
+//! - **Quarantined**: A repair has discarded the replica's log. It waits for a snapshot too, and keeps its state until then.
 //! - **Stopped**: The replica is about to be deleted, but may hold the last copy of some data. The node first **exports** that data to
 //!   a file.
-//!
-//! A joining or quarantined replica cannot rely on its own log to know how far the group has come. It therefore asks the group for
-//! its current commit index, which a quorum must confirm. That index is the replica's **barrier**.
 //!
 //! A replica learns of its own removal from **removal notices**: messages in which peers report a membership that lacks the replica.
 
 use std::collections::BTreeSet;
 
-use crate::raft::extensions::barrier::Barrier;
 use crate::raft::extensions::joining::MembershipGoal;
-use crate::raft::extensions::quarantine::Quarantine;
 use crate::raft::extensions::removal::RemovalNotices;
 use crate::raft::membership::{Member, Membership};
 use crate::types::{Index, NodeId};
@@ -48,13 +43,6 @@ struct Details {
 /// The state of a joining or quarantined replica.
 #[derive(Debug)]
 struct AwaitingMembership {
-    /// The barrier, or the state of the request for it. The barrier protects the replica from outdated peers:
-    ///
-    /// - A joining replica votes only for a candidate whose log and applied configuration both reach the barrier. This node may have
-    ///   acknowledged entries as an earlier member, and the candidate must have those that were committed.
-    /// - A quarantined replica accepts a removal notice only if the sender has applied up to the barrier. Any other notice may report
-    ///   an earlier removal, after which this node has rejoined.
-    barrier: Barrier,
     /// A substitute for the index of the change that added this joining replica, which the replica does not know. It is the highest
     /// index that a leader has reported: a commit index, or the index of a forwarded proposal. `None` means that no leader has sent a
     /// message, and zero that only heartbeats have arrived.
@@ -64,8 +52,7 @@ struct AwaitingMembership {
     /// - The replica's request to leave carries the value. The leader refuses the request if the membership has changed at a later
     ///   index, so a delayed request cannot remove a node that has rejoined.
     leader_reported_index: Option<Index>,
-    /// Set for a quarantined replica. The group may still depend on votes or entries that it has lost, so it has to leave first.
-    quarantine: Option<Quarantine>,
+    is_quarantined: bool,
 }
 
 /// The reason why a replica has stopped.
@@ -87,36 +74,18 @@ impl Lifecycle {
             && self.stop_reason().is_none()
     }
 
-    /// Marks the replica as joining, or as quarantined if `quarantine` is set. All other state is reset, except `rejoin_target`.
-    pub(in crate::raft) fn await_membership(
-        &mut self,
-        barrier: Barrier,
-        quarantine: Option<Quarantine>,
-    ) {
-        assert!(
-            self.stop_reason().is_none(),
-            "a stopped replica stays stopped"
-        );
+    /// Marks a replica that has just started as joining or quarantined.
+    pub(in crate::raft) fn await_snapshot(&mut self, is_quarantined: bool) {
+        assert!(self.details.is_none(), "a running replica keeps its log");
         let awaiting = AwaitingMembership {
-            barrier,
             leader_reported_index: None,
-            quarantine,
+            is_quarantined,
         };
-        self.update(|details| {
-            *details = Details {
-                awaiting: Some(awaiting),
-                rejoin_target: details.rejoin_target.take(),
-                ..Details::default()
-            };
-        });
+        self.update(|details| details.awaiting = Some(awaiting));
     }
 
     /// Makes a joining replica a member, when it installs its first snapshot.
     pub(in crate::raft) fn become_member(&mut self) {
-        assert!(
-            self.quarantine().is_none(),
-            "a quarantined replica must leave"
-        );
         self.update(|details| {
             details.awaiting = None;
             details.contacts.clear();
@@ -124,8 +93,6 @@ impl Lifecycle {
     }
 
     /// Raises a joining replica's `leader_reported_index` to `index`. Does nothing for a member.
-    ///
-    /// This is never called for a quarantined replica, because `on_message_in_quarantine` handles the leader's messages instead.
     pub(in crate::raft) fn record_leader_index_if_joining(&mut self, index: Index) {
         if let Some(awaiting) = self.awaiting_mut() {
             let previous = awaiting.leader_reported_index.unwrap_or(Index::ZERO);
@@ -175,20 +142,8 @@ impl Lifecycle {
         self.awaiting()?.leader_reported_index
     }
 
-    pub(in crate::raft) fn barrier(&self) -> Option<&Barrier> {
-        Some(&self.awaiting()?.barrier)
-    }
-
-    pub(in crate::raft) fn barrier_mut(&mut self) -> Option<&mut Barrier> {
-        Some(&mut self.awaiting_mut()?.barrier)
-    }
-
-    pub(in crate::raft) fn quarantine(&self) -> Option<&Quarantine> {
-        self.awaiting()?.quarantine.as_ref()
-    }
-
-    pub(in crate::raft) fn quarantine_mut(&mut self) -> Option<&mut Quarantine> {
-        self.awaiting_mut()?.quarantine.as_mut()
+    pub(super) fn is_quarantined(&self) -> bool {
+        self.awaiting().is_some_and(|it| it.is_quarantined)
     }
 
     pub(in crate::raft) fn membership_goal(&self) -> Option<&MembershipGoal> {

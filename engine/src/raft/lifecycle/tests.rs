@@ -1,12 +1,10 @@
-use super::{Deletion, Leads, Phase, Votes};
+use super::{Deletion, Leads, Phase};
 
-const ALL: [Phase; 15] = [
+const ALL: [Phase; 12] = [
     Phase::Left,
     Phase::Deleting,
     Phase::Exporting,
     Phase::Outcast,
-    Phase::Quarantined,
-    Phase::Rejoining,
     Phase::Joining,
     Phase::Uncounted,
     Phase::Halted,
@@ -14,19 +12,12 @@ const ALL: [Phase; 15] = [
     Phase::InConflict,
     Phase::Unverified,
     Phase::InDoubt,
-    Phase::AwaitingRole,
     Phase::Member,
 ];
 
 /// The row of a phase in the manual's table, without its description.
 fn row(phase: Phase) -> String {
     let rights = phase.rights();
-    let votes = match rights.votes {
-        Votes::Never => "No",
-        Votes::FromBarrier => "From its barrier on",
-        Votes::InNewerConfiguration => "In a newer configuration",
-        Votes::Yes => "Yes",
-    };
     let leads = match rights.leads {
         Leads::Never => "No",
         Leads::AsLastResort => "As a last resort",
@@ -39,7 +30,7 @@ fn row(phase: Phase) -> String {
         Deletion::AfterRemoval => "After its removal",
         Deletion::AfterExport => "After its export",
     };
-    format!("| `{phase:?}` | {votes} | {leads} | {serves} | {deletion} |")
+    format!("| `{phase:?}` | {leads} | {serves} | {deletion} |")
 }
 
 #[test]
@@ -51,22 +42,9 @@ fn the_manual_has_the_table_of_rights() {
 }
 
 #[test]
-fn a_quarantined_replica_regains_no_vote() {
-    let successors = ALL
-        .into_iter()
-        .filter(|&next| Phase::Quarantined.may_become(next));
-    for next in successors {
-        assert_eq!(next.rights().votes, Votes::Never, "{next:?}");
-    }
-}
-
-#[test]
 fn a_replica_with_a_log_joins_only_after_its_deletion() {
     for phase in ALL.into_iter().filter(|it| it.may_become(Phase::Joining)) {
-        let has_no_log = matches!(
-            phase,
-            Phase::Left | Phase::Deleting | Phase::Joining | Phase::Rejoining
-        );
+        let has_no_log = matches!(phase, Phase::Left | Phase::Deleting | Phase::Joining);
         assert!(has_no_log, "{phase:?}");
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Member, MemberRole, Membership};
-use crate::raft::quorum::{VoteResult, joint_vote};
+use crate::raft::quorum::{VoteResult, joint_vote, majority_vote};
 use crate::types::NodeId;
 
 /// The sets of members from which quorums are formed.
@@ -27,6 +27,17 @@ pub struct Configuration {
 }
 
 impl Configuration {
+    /// Whether every quorum includes `node`, which means that the other voters are no majority. In a joint configuration, only the
+    /// old voters are considered, because a candidate may still use the previous configuration.
+    pub(in crate::raft) fn is_in_every_quorum(&self, node: NodeId) -> bool {
+        let considered_voters = if self.is_joint() {
+            &self.outgoing
+        } else {
+            &self.voters
+        };
+        majority_vote(considered_voters, |id| Some(id != node)) != VoteResult::Won
+    }
+
     /// Returns the incoming and the outgoing voters, as [`quorum`](crate::raft::quorum) takes them.
     pub fn halves(&self) -> [&BTreeSet<NodeId>; 2] {
         [&self.voters, &self.outgoing]

@@ -1,6 +1,6 @@
 //! The properties by which queues and receivers sort messages: the validity of their term, their size, and their direction.
 
-use super::Message;
+use super::{DoubtMark, Message};
 use crate::block::Block;
 use crate::raft::extensions::lineage::Mark;
 use crate::raft::membership::Membership;
@@ -42,8 +42,7 @@ impl Message {
             | Self::LeadershipOffer
             | Self::WillingToLead
             | Self::WakeUp
-            | Self::BarrierRequest { .. }
-            | Self::BarrierResponse { .. }
+            | Self::Barrier { .. }
             | Self::HistoryRequest { .. }
             | Self::ProposeConfChange { .. }
             | Self::Propose { .. }
@@ -105,8 +104,7 @@ impl Message {
             | Self::LeadershipOffer
             | Self::WillingToLead
             | Self::WakeUp
-            | Self::BarrierRequest { .. }
-            | Self::BarrierResponse { .. }
+            | Self::Barrier { .. }
             | Self::HistoryRequest { .. }
             | Self::ProposeResponse { .. }
             | Self::ReadIndex { .. }
@@ -120,7 +118,7 @@ impl Message {
     }
 
     /// Whether the message is a response of standard Raft, which only a member may send. The responses of this engine's additions, such as
-    /// `BarrierResponse`, do not count.
+    /// `DoubtResponse`, do not count.
     pub fn is_response(&self) -> bool {
         match self {
             Self::PreVoteResponse { .. }
@@ -143,8 +141,7 @@ impl Message {
             | Self::LeadershipOffer
             | Self::WillingToLead
             | Self::WakeUp
-            | Self::BarrierRequest { .. }
-            | Self::BarrierResponse { .. }
+            | Self::Barrier { .. }
             | Self::HistoryRequest { .. }
             | Self::Propose { .. }
             | Self::ProposeConfChange { .. }
@@ -171,12 +168,12 @@ impl Message {
         )
     }
 
-    /// Returns the nonce of a [`Message::InDoubt`].
-    pub fn doubt(&self) -> Option<u64> {
-        let Self::InDoubt { nonce, .. } = self else {
+    /// Returns the mark of a [`Message::InDoubt`].
+    pub fn doubt(&self) -> Option<DoubtMark> {
+        let Self::InDoubt { mark, .. } = self else {
             return None;
         };
-        Some(*nonce)
+        Some(*mark)
     }
 
     /// Returns the response in a [`Message::InDoubt`], or any other message itself.

@@ -109,8 +109,8 @@ impl Group {
     ///
     /// - After a restart, any unapplied entry may be a change. Nothing commits until those entries have been scanned for changes.
     /// - The change itself commits only when a voter that may lead afterwards holds it (`has_electable_voter_after`).
-    /// - The entries after a change that takes a vote away also need a quorum of the remaining voters. Only one of those might hold
-    ///   them otherwise, and all voters together would lose them if that one [forgot](crate::raft::extensions::doubt).
+    /// - The entries after a change also need a quorum of the resulting voters. A minority of those might hold them otherwise, and all
+    ///   voters together would lose them if that minority [forgot](crate::raft::extensions::doubt).
     fn pending_change_commit_limit(&self, matched: &impl Fn(NodeId) -> Index) -> Index {
         let end = self.log.last();
         if self.log.has_unscanned_entries() {
@@ -121,10 +121,6 @@ impl Group {
         };
         if !self.has_electable_voter_after(index, &next, matched) {
             return index.prev();
-        }
-        let mut voters = self.configuration.halves().into_iter().flatten();
-        if voters.all(|&id| next.votes(id)) {
-            return end;
         }
         joint_index(next.halves(), matched).map_or(end, |held| held.max(index))
     }

@@ -3,12 +3,8 @@
 //! A member asks its leader to remove it. A **joining** replica, which has not received the group's state yet, may be deleted without
 //! asking. In both cases, the caller gets its response when the replica has been deleted.
 //!
-//! A request may arrive during a **rejoin**, in which the node deletes a replica that the group cannot trust, and joins with a new one.
-//! There are two kinds of rejoin ([`super::pending_rejoin`]):
-//!
-//! - An **automatic rejoin** usually follows a wiped or rolled-back disk. The leader would ignore a request to leave during such a
-//!   rejoin, so the request waits until the rejoin has ended. `raft.rejoin_target()` is `Some` meanwhile.
-//! - A **rejoin after quarantine** follows damage to the log, through which the replica may have lost a vote or an entry.
+//! A request may arrive during a [rejoin](crate::shard::rejoining). The leader would ignore it then, so it waits until the rejoin has
+//! ended. `raft.rejoin_target()` is `Some` meanwhile.
 
 use crate::error::LeaveError;
 use crate::raft::extensions::joining::DesiredMembership;
@@ -22,9 +18,7 @@ use crate::types::GroupId;
 impl<P, R> Shard<P, R> {
     /// Handles a request to leave a group. `self.turn` is the state that all replicas of this shard (event loop) share.
     pub(in crate::shard) fn on_leave(&mut self, group: GroupId, reply: LeaveReply) {
-        if let Some(rejoin) = self.pending_rejoin(group)
-            && rejoin.is_automatic
-        {
+        if let Some(rejoin) = self.pending_rejoin(group) {
             // The old replica or its files are being deleted, and the new replica does not exist yet. The new one takes over this caller.
             rejoin.leave_callers.push(reply);
             return;
@@ -66,19 +60,14 @@ impl<P, R> Replica<P, R> {
         if self.may_leave_unilaterally() {
             self.abandon_join(turn);
         } else if self.raft.rejoin_target().is_none() {
-            // No automatic rejoin is running, so the node asks to leave at once. Otherwise `end_rejoin` asks later.
+            // No rejoin is running, so the node asks to leave at once. Otherwise `end_rejoin` asks later.
             self.set_desired_membership(turn, Some(DesiredMembership::Leave));
         }
     }
 
-    /// Whether the replica can be deleted without its group's consent. All of these must hold:
-    /// - It is joining, and has no entries. Only then does its phase (the stage of its life) have the right `Deletion::OnRequest`.
-    /// - It cannot count towards a quorum yet. A witness (a voter without data) may count even while it is joining.
-    /// - It knows no leader. A replica that knows one is already a member, so the group must remove it first.
+    /// Whether the replica can be deleted without its group's consent: it has no log, and the group does not depend on it.
     fn may_leave_unilaterally(&self) -> bool {
-        let may_count_in_quorum = self.is_witness && self.raft.may_count_as_member();
-        let phase_allows_deletion = self.phase().rights().deletion == Deletion::OnRequest;
-        phase_allows_deletion && !may_count_in_quorum && self.raft.leader().is_none()
+        self.phase().rights().deletion == Deletion::OnRequest && !self.raft.may_count_as_member()
     }
 
     /// Returns an error if other members would remain, but none of them is a voter with data.
@@ -98,15 +87,8 @@ impl<P, R> Replica<P, R> {
         self.transitions().leave_callers.clear();
         let should_delete = self.may_leave_unilaterally();
         // The node starts a rejoin by itself, so a caller cannot cancel it. During a rejoin, the replica keeps asking to join.
-        let automatic_rejoin = self
-            .raft
-            .rejoin_target()
-            .cloned()
-            .map(DesiredMembership::Join);
-        self.set_desired_membership(
-            turn,
-            automatic_rejoin.or_else(|| self.desired_after_quarantine()),
-        );
+        let rejoin_target = self.raft.rejoin_target().cloned();
+        self.set_desired_membership(turn, rejoin_target.map(DesiredMembership::Join));
         if should_delete {
             self.abandon_join(turn);
         }

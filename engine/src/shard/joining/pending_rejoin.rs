@@ -1,53 +1,38 @@
 //! Carries a request to join a group, and its waiting callers, from a deleted replica to the one that replaces it.
 //!
-//! If a group cannot trust this node's replica, the node deletes that replica, and a new, empty one joins in its place. The node starts
+//! If a group does not count this node's replica, the node deletes that replica, and a new, empty one joins in its place. The node starts
 //! such a **rejoin** by itself, but callers that have asked to join or leave the group may be waiting meanwhile.
 //!
 //! 1. `Replica::take_rejoin` takes those callers, and the role and address to request (a `Member`), from the old replica.
 //! 2. The old replica is deleted.
 //! 3. `Shard::rejoin` creates the new replica, and passes it the callers and the request.
 //!
-//! There are two kinds of rejoin. Although the node starts both, only the first is called "automatic":
-//!
-//! - An **automatic rejoin** usually follows a wiped, replaced or rolled-back disk ([`crate::shard::rejoining`]). It is stored in the
-//!   log, so it survives a restart. `raft.rejoin_target()` returns the role and address to request, and is set only for this kind.
-//! - A **rejoin after quarantine** follows damage to the log. The old replica is **quarantined**: it may have lost a vote or an
-//!   acknowledged entry. It asks to join again with its former role and address.
+//! The log stores the role and address, so a rejoin survives a restart.
 
 use crate::error::{JoinError, LeaveError, NodeFailure};
-use crate::raft::extensions::joining::DesiredMembership;
 use crate::raft::membership::{Member, Membership};
 use crate::shard::replica::Replica;
 use crate::shard::{AdminResponse, JoinReply, LeaveReply, Shard};
 use crate::types::GroupId;
 
-/// A pending rejoin of either kind. It starts when the old replica has been deleted.
+/// A pending rejoin. It starts when the old replica has been deleted.
 pub(in crate::shard) struct Rejoin {
     /// The role and address to request.
-    target: Member,
+    pub(in crate::shard) target: Member,
     /// Callers that wait for the join, each with the role and address that it requested.
     pub(super) join_callers: Vec<(Member, JoinReply)>,
-    /// Callers that wait for the node to leave after it has rejoined. Only an automatic rejoin has any.
+    /// Callers that wait for the node to leave after it has rejoined.
     pub(super) leave_callers: Vec<LeaveReply>,
-    /// True for an automatic rejoin, and false for a rejoin after quarantine.
-    pub(super) is_automatic: bool,
 }
 
 impl Rejoin {
-    /// Returns an automatic rejoin that a restart has interrupted.
+    /// Returns a rejoin that a restart has interrupted.
     pub(in crate::shard) fn resumed(target: Member) -> Self {
         Self {
             target,
             join_callers: Vec::new(),
             leave_callers: Vec::new(),
-            is_automatic: true,
         }
-    }
-
-    /// Returns the role and address to store in the log, so that the rejoin survives a restart. Only an automatic rejoin stores
-    /// them.
-    pub(in crate::shard) fn member_to_store(&self) -> Option<&Member> {
-        self.is_automatic.then_some(&self.target)
     }
 
     /// Returns a `Fenced` error for each waiting caller, after a failure of the log has permanently stopped the shard (the event loop
@@ -66,37 +51,11 @@ impl Rejoin {
 impl<P, R> Replica<P, R> {
     /// Takes the rejoin that must follow this replica's deletion, if any.
     pub(in crate::shard) fn take_rejoin(&mut self) -> Option<Rejoin> {
-        let rejoin_target = self.raft.rejoin_target().cloned();
-        let is_automatic = rejoin_target.is_some();
-        // `transitions()` is the replica's state for changes in progress, which includes the callers that wait for them.
-        let leave_callers = if is_automatic {
-            std::mem::take(&mut self.transitions().leave_callers)
-        } else {
-            Vec::new() // the replica's deletion completes these calls
-        };
-        // The role and address of a rejoin after quarantine, or `None` if there is no such rejoin.
-        let requested_in_quarantine = self
-            .raft
-            .requested_member()
-            .filter(|_| self.raft.is_quarantined());
-        let target = rejoin_target.or(requested_in_quarantine)?;
-        let join_callers = std::mem::take(&mut self.transitions().join_callers);
         Some(Rejoin {
-            target,
-            join_callers,
-            leave_callers,
-            is_automatic,
+            target: self.raft.rejoin_target()?.clone(),
+            join_callers: std::mem::take(&mut self.transitions().join_callers),
+            leave_callers: std::mem::take(&mut self.transitions().leave_callers),
         })
-    }
-
-    /// Returns a request to join with the former role and address, if the replica is quarantined and knows them.
-    pub(in crate::shard) fn desired_after_quarantine(&self) -> Option<DesiredMembership> {
-        let members = &self.raft.membership().members;
-        let target = members.get(&self.raft.node());
-        target
-            .filter(|_| self.raft.is_quarantined())
-            .cloned()
-            .map(DesiredMembership::Join)
     }
 }
 
@@ -116,13 +75,12 @@ impl<P, R> Shard<P, R> {
             group,
             reported_membership,
             rejoin.target.role,
-            rejoin.member_to_store(),
+            Some(&rejoin.target),
         );
         let Rejoin {
             target,
             join_callers,
             leave_callers,
-            ..
         } = rejoin;
         // The last caller's request takes precedence over the rejoin's own role and address.
         let member_to_request = join_callers

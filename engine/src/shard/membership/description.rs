@@ -28,9 +28,11 @@ impl<P, R> Replica<P, R> {
 
     /// Adds the replica's description to this turn's log writes.
     pub(in crate::shard) fn write_description(&mut self, turn: &mut Turn<P, R>) {
-        self.transitions().pending_description_writes += 1;
         let description = self.encoded_description();
-        turn.descriptions.insert(self.group, description);
+        // A turn writes only the group's last description.
+        if turn.descriptions.insert(self.group, description).is_none() {
+            self.transitions().pending_description_writes += 1;
+        }
     }
 
     /// Handles the completion of a description write. A membership change and all later entries reach the state machine only after the

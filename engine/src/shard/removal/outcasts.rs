@@ -11,10 +11,12 @@ use crate::types::GroupId;
 impl<P, R> Replica<P, R> {
     /// Stops the replica as an outcast, and fails its pending requests. Its data stays on disk.
     pub(in crate::shard) fn stop_as_outcast(&mut self, turn: &mut Turn<P, R>) {
+        if !turn.supervision.outcasts.lock().insert(self.group) {
+            return; // a control plane repeats its request
+        }
         tracing::warn!(group = %self.group, "a recovery has cast this replica out: it stays until its export succeeds");
         self.raft.become_outcast();
-        self.fail_requests_before_export(turn);
-        turn.supervision.outcasts.lock().insert(self.group);
+        self.prepare_export(turn);
         self.mark_dirty(turn);
     }
 

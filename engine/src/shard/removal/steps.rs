@@ -16,7 +16,6 @@ use crate::error::{JoinError, ReadError};
 use crate::events::GroupEvent;
 use crate::raft::membership::Membership;
 use crate::raft::message::Envelope;
-use crate::shard::joining::Rejoin;
 use crate::shard::membership::changed_nodes;
 use crate::shard::replica::Replica;
 use crate::shard::turn::Turn;
@@ -67,6 +66,7 @@ impl<P, R> Shard<P, R> {
         // A quarantined replica may have lost its term and membership. The log keeps a record of it even if both are empty.
         let was_quarantined = replica.raft.is_quarantined();
         let running_tasks = replica.snapshots.running_tasks();
+        replica.release_bootstrap_callers(&mut self.turn);
         let rejoin = replica.take_rejoin();
         let leave_callers = std::mem::take(&mut replica.transitions().leave_callers);
         let hard_state = replica.raft.retained_hard_state();
@@ -89,11 +89,7 @@ impl<P, R> Shard<P, R> {
         // The record takes the place of the replica's description. `Standing::Left` tells the next startup that it is only a record.
         let needs_record = removing.needs_record();
         let description = Description {
-            rejoin_target: removing
-                .rejoin
-                .as_ref()
-                .and_then(Rejoin::member_to_store)
-                .cloned(),
+            rejoin_target: removing.rejoin.as_ref().map(|rejoin| rejoin.target.clone()),
             ..Description::new(Standing::Left, removing.membership.clone())
         };
         self.removal_writes.push(GroupWrite {

@@ -142,6 +142,9 @@ impl<P, R> Replica<P, R> {
         if let Some(membership) = effects.left.take() {
             self.on_removed_from_group(turn, *membership);
         }
+        if let Some(membership) = effects.joins.take() {
+            self.join_instead(turn, *membership);
+        }
         // A replica whose disk was wiped must join its group again.
         self.advance_rejoin(turn);
         // A replica stops serving if its log has diverged from a peer's. The call also handles a request to leave the group that waits
@@ -150,10 +153,11 @@ impl<P, R> Replica<P, R> {
         // An export is also needed if the replica is too far behind to check that its log has not diverged from the group's.
         self.maybe_export_unverified_replica(turn);
         self.respond_to_join_callers(turn, effects.join_refused.take());
+        self.respond_to_bootstrap_callers(turn);
         if let Some(index) = effects.unreadable.take() {
             self.on_unreadable(turn, index);
         }
-        self.withdraw_if_in_doubt(turn);
+        self.serve_only_if_sure(turn);
         for node in effects.awaited.drain(..) {
             turn.log_awaited(self.group, node);
         }

@@ -5,7 +5,7 @@
 //! The replica's `transitions` hold its unfinished operations, such as membership changes, joins and leaves.
 
 use super::Replica;
-use crate::error::{JoinError, LeaveError, NodeFailure, ProposeError, ReadError};
+use crate::error::{BootstrapError, JoinError, LeaveError, NodeFailure, ProposeError, ReadError};
 use crate::events::GroupEvent;
 use crate::shard::AdminResponse;
 use crate::shard::membership::{AppendedChange, ProposedChange};
@@ -42,6 +42,7 @@ impl<P, R> Replica<P, R> {
     /// The `Fenced` errors report that this node has stopped serving.
     pub(in crate::shard) fn on_fatal_error(&mut self, turn: &mut Turn<P, R>, error: &NodeFailure) {
         self.fail_requests(turn, &ReadError::Fenced(error.clone()));
+        self.end_bootstrap_calls(turn, &Err(BootstrapError::Fenced(error.clone())));
         let (out, transitions) = (&mut turn.out, self.transitions());
         let fenced = || error.clone();
         let join_callers = transitions.join_callers.drain(..);

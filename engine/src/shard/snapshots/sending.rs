@@ -22,10 +22,11 @@ impl<P, R> Replica<P, R> {
         if envelopes.is_empty() {
             return;
         }
-        let witnesses = &self.raft.configuration().witnesses;
+        let configuration = self.raft.configuration();
         let has_file = |envelope: &mut Envelope| {
             matches!(envelope.message, Message::InstallSnapshot { .. })
-                && !witnesses.contains(&envelope.to)
+                && configuration.contains(envelope.to) // a witness gets a snapshot before its addition too
+                && !configuration.witnesses.contains(&envelope.to)
         };
         let with_files = envelopes.extract_if(.., has_file);
         turn.out.send_snapshots.extend(with_files);

@@ -242,9 +242,9 @@ pub fn bootstrap_status(error: &BootstrapError) -> Status {
             "{text}: send the call to each of the nodes that it lists"
         )),
         BootstrapError::Exists(_) => Status::already_exists(text),
-        BootstrapError::HasLeft(_) | BootstrapError::HasState(_) => {
-            Status::failed_precondition(text)
-        }
+        BootstrapError::ExistsElsewhere(..)
+        | BootstrapError::HasLeft(_)
+        | BootstrapError::HasState(_) => Status::failed_precondition(text),
         BootstrapError::DiskFull => disk_full(&text),
         _ => Status::unavailable(text),
     }

@@ -2,14 +2,14 @@
 
 use multiraft_engine::block::{Block, EntryKind};
 use multiraft_engine::description::Standing;
-use multiraft_engine::raft::conf_change::ConfChange;
+use multiraft_engine::raft::conf_change::{Change, ConfChange};
 use multiraft_engine::raft::effects::Snapshot;
 use multiraft_engine::raft::{Group, RoleName};
 use multiraft_engine::types::{Index, Term};
 
 use super::elections::Promise;
 use super::leadership::place;
-use super::{Configuration, End, Judge, Node, Nodes, Rule, Situation, State, Verdict, View};
+use super::{Configuration, End, Judge, Node, Nodes, Rule, Situation, State, Verdict, View, id_of};
 
 /// An entry that some leader has committed.
 pub(super) struct Committed {
@@ -161,6 +161,7 @@ impl Judge {
                         ends.any(|end| end.0 > term && !self.leaderships.holds(end, (term, index)));
                     self.tally.count_if(has_branch, Situation::ChangeOverBranch);
                     self.on_configuration(leader, before, next)?;
+                    self.count_again(&change, before, next);
                 }
             }
             Some((EntryKind::Noop, _)) | None => {}
@@ -199,22 +200,24 @@ impl Judge {
             added.any(|node| self.records[node].was_deleted),
             Situation::Rejoining,
         );
-        for node in (before.all() - next.all()).iter() {
-            if !self.counts(node) {
-                let record = &mut self.records[node];
-                record.counted_from = next.index;
-                self.tally.count(if record.is_wiped {
-                    Situation::WipedRemoved
-                } else {
-                    Situation::AmnesiacRemoved
-                });
-            }
-        }
         self.tally
             .count_if(!next.outgoing.is_empty(), Situation::Joint);
         self.tally
             .count_if(!next.voting().contains(leader), Situation::LeaderRemoved);
         Ok(())
+    }
+
+    /// A wiped node counts again from the change that ends the record of its former incarnation.
+    fn count_again(&mut self, change: &ConfChange, before: Configuration, next: Configuration) {
+        for node in before.all().iter() {
+            let has_ended = !next.all().contains(node)
+                || (change.changes.contains(&Change::Replace(id_of(node)))
+                    && !self.is_disowned(node, next.index));
+            if has_ended && !self.counts(node) {
+                self.records[node].counted_from = next.index;
+                self.tally.count(Situation::WipedReplaced);
+            }
+        }
     }
 
     /// A leader can commit after its successor's election.
@@ -247,9 +250,6 @@ impl Judge {
     ) -> Verdict {
         if new.standing != Standing::Member {
             return Ok(());
-        }
-        if old.standing == Standing::Joining {
-            self.check_admission(node, new)?;
         }
         let due = self.configuration_at(new.membership.max(new.applied));
         let is_new = (new.standing, new.membership) != (old.standing, old.membership);
@@ -361,11 +361,6 @@ impl Judge {
             && (index == Index::ZERO || told.is_quorum(informed.collect()));
         if !(is_removed || is_uncounted) {
             return Rule::Removal.broken(format!("n{node} is deleted by {told} of entry {index}"));
-        }
-        if record.disk.standing == Standing::Quarantined && !record.has_barrier {
-            return Rule::Removal.broken(format!(
-                "n{node} is deleted before a leader has told it how far the group was at its start"
-            ));
         }
         // Entries that are not on its disk are not acknowledged, and count as lost messages. A log that contradicts a committed entry
         // adds nobody. It stays on the disk until the write of a leader's snapshot replaces it.

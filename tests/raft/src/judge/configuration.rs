@@ -138,7 +138,7 @@ impl Configuration {
         let is_member = !(node & self.all()).is_empty();
         let is_witness = !(node & self.witnesses).is_empty();
         let (votes, learns, witnesses) = match change {
-            Change::Update(_) => return Some(()),
+            Change::Update(_) | Change::Replace(_) => return Some(()),
             Change::Remove(_) => (false, false, false),
             _ if is_member && is_witness != matches!(change, Change::Witness(_)) => return None,
             Change::Voter(_) => (true, false, false),

@@ -3,9 +3,10 @@
 //! Terms play no part, because any replica can reach any term. A crash can come at any time, so a replica counts both with
 //! its memory and with its disk. It also counts as it will be when it has applied the committed changes in its log.
 
-use multiraft_engine::description::Standing;
+use multiraft_engine::description::{Certainty, Standing};
 use multiraft_engine::types::Index;
 
+use super::doubt::Support;
 use super::{Configuration, End, Judge, Node, Nodes, Rule, Verdict, View};
 
 /// What a replica may demand of a candidate for its vote.
@@ -13,10 +14,8 @@ use super::{Configuration, End, Judge, Node, Nodes, Rule, Verdict, View};
 pub struct Demand {
     /// A log as complete as this one (Raft §5.4.1).
     pub end: End,
-    /// The oldest configuration. An earlier replica on the node may be the member in each earlier one.
+    /// The oldest configuration. Another incarnation of the node may be the member in each earlier one.
     pub configuration: Index,
-    /// The voter's own configuration, which a candidate of an earlier one must have a vote in.
-    pub applied: Option<Configuration>,
 }
 
 impl Demand {
@@ -25,15 +24,12 @@ impl Demand {
         Self {
             end,
             configuration: Index::ZERO,
-            applied: None,
         }
     }
 
     /// Whether a candidate with this log and this configuration meets it.
-    pub fn is_met(&self, candidate: Node, end: End, configuration: Index) -> bool {
-        let removes =
-            |it: Configuration| it.index > configuration && !it.voting().contains(candidate);
-        self.configuration <= configuration && self.end <= end && !self.applied.is_some_and(removes)
+    pub fn is_met(&self, end: End, configuration: Index) -> bool {
+        self.configuration <= configuration && self.end <= end
     }
 }
 
@@ -48,10 +44,10 @@ pub struct Stance {
     pub unfit_in: Option<Configuration>,
     /// The condition for its vote.
     pub demand: Demand,
-    /// Whether its vote counts for a majority.
-    pub is_sure: bool,
-    /// The voters whose votes elect it, however many of them are in doubt.
-    pub all_voters: Nodes,
+    /// What its vote counts for.
+    pub certainty: Certainty,
+    /// The configuration that a change in its log makes of `unfit_in`.
+    pub pending: Option<Configuration>,
 }
 
 /// A replica that lacks a committed entry and could be elected, with its voters.
@@ -60,16 +56,20 @@ pub fn electable(stances: &[Stance]) -> Option<(Node, Nodes)> {
         let configuration = candidate
             .unfit_in
             .filter(|it| it.may_lead(candidate.node))?;
-        let grants = |voter: &&Stance| {
-            voter
-                .demand
-                .is_met(candidate.node, candidate.end, configuration.index)
-        };
+        let grants = |voter: &&Stance| voter.demand.is_met(candidate.end, configuration.index);
         let granting = stances.iter().filter(grants);
-        let voters: Nodes = granting.clone().map(|it| it.node).collect();
-        let sure: Nodes = granting.filter(|it| it.is_sure).map(|it| it.node).collect();
-        let has_quorum =
-            configuration.is_quorum(sure) || (candidate.all_voters - voters).is_empty();
+        let with = |counts: fn(Certainty) -> bool| {
+            let counted = granting.clone().filter(|it| counts(it.certainty));
+            counted.map(|it| it.node).collect()
+        };
+        let support = Support {
+            all: with(|_| true),
+            established: with(|it| it != Certainty::Newcomer),
+            sure: with(|it| it == Certainty::Sure),
+        };
+        let voters = support.all;
+        let logged = [configuration].into_iter().chain(candidate.pending);
+        let has_quorum = configuration.is_quorum(support.sure) || support.is_unanimous(logged);
         let wins = voters.contains(candidate.node) && has_quorum;
         wins.then_some((candidate.node, voters & configuration.voting()))
     })
@@ -81,17 +81,10 @@ impl Judge {
             configuration: view.uncounted.map_or(Index::ZERO, Index::next),
             ..Demand::of_log(view.end)
         };
-        match (view.standing, self.records[node].barrier) {
-            (Standing::Joining, Some(barrier)) => {
-                (demand.end, demand.configuration) = (barrier, barrier.1.max(demand.configuration));
-            }
-            (Standing::Joining | Standing::Left | Standing::Quarantined, _) => {
-                demand.configuration = Index(u64::MAX);
-            }
-            (Standing::Member, _) if self.is_disowned(node, view.membership) => {
-                demand.configuration = view.membership.next();
-            }
-            (Standing::Member, _) => demand.applied = Some(self.configuration_at(view.membership)),
+        if view.standing == Standing::Left {
+            demand.configuration = Index(u64::MAX);
+        } else if view.standing == Standing::Member && self.is_disowned(node, view.membership) {
+            demand.configuration = view.membership.next();
         }
         demand
     }
@@ -143,17 +136,15 @@ impl Judge {
             }
             let unfit_in = is_unfit(view).then(|| self.known_configuration(view));
             // Without a doubt, a majority decides, and the log need not be searched for changes.
-            let all_voters = match unfit_in {
-                Some(configuration) if has_doubt => self.all_voters(view.end, configuration),
-                Some(_) | None => self.setup.all(),
-            };
+            let pending = unfit_in.filter(|_| has_doubt);
+            let pending = pending.and_then(|it| self.configuration_after(view.end, it, it.index));
             Stance {
                 node,
                 end: view.end,
                 unfit_in,
                 demand,
-                is_sure: !view.is_in_doubt(),
-                all_voters,
+                certainty: view.certainty,
+                pending,
             }
         };
         let ahead = views

@@ -1,9 +1,11 @@
 //! Campaigns, votes and elections.
 
 use multiraft_engine::description::Standing;
+use multiraft_engine::raft::message::DoubtMark;
 use multiraft_engine::raft::{Group, RoleName};
 use multiraft_engine::types::{Index, Term};
 
+use super::doubt::Support;
 use super::leadership::Leadership;
 use super::{Demand, End, Judge, Node, Nodes, Rule, Situation, Verdict, View, id_of, node_of};
 
@@ -17,6 +19,8 @@ pub(super) struct Vote {
     is_sent: bool,
     /// It was sent without a doubt.
     is_sure: bool,
+    /// It was sent by a replica that is no newcomer.
+    is_established: bool,
     /// The voter has lost its log since.
     pub is_forgotten: bool,
 }
@@ -121,6 +125,7 @@ impl Judge {
             demands,
             is_sent: false,
             is_sure: false,
+            is_established: false,
             is_forgotten: false,
         });
         Ok(())
@@ -154,10 +159,9 @@ impl Judge {
         candidate: Node,
         term: Term,
         end: End,
-        is_sure: bool,
+        mark: Option<DoubtMark>,
     ) -> Verdict {
         let disk = self.records[voter].disk;
-        self.check_not_lost(voter, "votes")?;
         if disk.term <= term && (disk.term, disk.vote) != (term, Some(id_of(candidate))) {
             let vote = format!("its vote for n{candidate} in term {term}");
             return Rule::Durability
@@ -168,7 +172,8 @@ impl Judge {
         self.on_voted(voter, candidate, term, vec![unseen])?;
         let vote = self.open_vote(voter, term).expect("it is recorded now");
         vote.is_sent = true;
-        vote.is_sure |= is_sure;
+        vote.is_sure |= mark.is_none();
+        vote.is_established |= mark.is_none_or(|it| !it.is_newcomer);
         let demands = vote.demands.clone();
         let campaigns = self
             .campaigns
@@ -178,21 +183,11 @@ impl Judge {
         if demands.iter().all(|it| it.configuration > configuration) {
             return Rule::Amnesia.broken(format!("n{voter} votes for n{candidate} in configuration {configuration}, under which it may have lost a log"));
         }
-        if demands
-            .iter()
-            .any(|it| it.is_met(candidate, end, configuration))
-        {
+        if demands.iter().any(|it| it.is_met(end, configuration)) {
             return Ok(());
         }
         let (theirs, own) = (end, demands[0].end);
         Rule::Election.broken(format!("n{voter}, whose log ended with {}@{}, votes for n{candidate}, whose log ends with {}@{}", own.1, own.0, theirs.1, theirs.0))
-    }
-
-    pub(super) fn check_not_lost(&self, node: Node, act: &str) -> Verdict {
-        if self.records[node].disk.standing == Standing::Quarantined {
-            return Rule::Amnesia.broken(format!("n{node} {act} while it is quarantined"));
-        }
-        Ok(())
     }
 
     fn check_leader(&mut self, node: Node, old: View, new: View) -> Verdict {
@@ -243,22 +238,42 @@ impl Judge {
         let end = old.end;
         let is_valid = |vote: &&Vote| {
             (vote.candidate, vote.term, vote.is_sent) == (node, view.term, true)
-                && (vote.demands.iter()).any(|it| it.is_met(node, end, view.membership))
+                && (vote.demands.iter()).any(|it| it.is_met(end, view.membership))
                 && (vote.is_forgotten || self.counts(vote.voter))
         };
         let valid = self.votes.iter().filter(is_valid);
         let own = self.counts(node).then_some(node);
         let voters: Nodes = valid.clone().map(|it| it.voter).chain(own).collect();
+        let established = valid
+            .clone()
+            .filter(|it| it.is_established)
+            .map(|it| it.voter);
+        let established: Nodes = established
+            .chain(own.filter(|_| !old.is_newcomer()))
+            .collect();
         let sure = valid.filter(|it| it.is_sure).map(|it| it.voter);
         let sure: Nodes = sure.chain(own.filter(|_| !old.is_in_doubt())).collect();
         let configuration = self.configuration_at(view.membership);
         if survivors.is_none() && configuration.is_quorum(sure) {
             return Ok(());
         }
-        let all = survivors.unwrap_or_else(|| self.all_voters(end, configuration));
-        if (all - voters).is_empty() {
-            let has_loss = survivors.is_none() && !self.forgetful().is_empty();
-            self.tally.count_if(has_loss, Situation::ElectedByAll);
+        if survivors.is_some_and(|it| (it - voters).is_empty()) {
+            return Ok(());
+        }
+        let support = Support {
+            all: voters,
+            established,
+            sure,
+        };
+        let logged = self.logged_configurations(end, configuration);
+        if survivors.is_none() && support.is_unanimous(logged.clone()) {
+            let has_newcomer = logged
+                .into_iter()
+                .any(|it| !(it.voting() - established).is_empty());
+            self.tally
+                .count_if(!self.forgetful().is_empty(), Situation::ElectedByAll);
+            self.tally
+                .count_if(has_newcomer, Situation::ElectedWithNewcomer);
             return Ok(());
         }
         let term = view.term;
@@ -293,8 +308,6 @@ impl Judge {
 
     /// An echo of a heartbeat leaves a follower.
     pub(super) fn check_echo(&mut self, node: Node, term: Term, round: u64) -> Verdict {
-        self.check_not_lost(node, "echoes a heartbeat")?;
-        self.check_joiner(node, "echoes a heartbeat", term)?;
         let until = self
             .leaderships
             .get(term)

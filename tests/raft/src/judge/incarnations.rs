@@ -26,8 +26,8 @@ impl Judge {
         let mut records = *self.incarnations_at(next.index.prev());
         for (node, record) in records.iter_mut().enumerate().skip(1) {
             let (id, is_member) = (id_of(node), next.all().contains(node));
-            let has_left =
-                change.changes.contains(&Change::Remove(id)) && !next.outgoing.contains(node);
+            let ends_record = |it: &Change| [Change::Remove(id), Change::Replace(id)].contains(it);
+            let has_left = change.changes.iter().any(ends_record) && !next.outgoing.contains(node);
             if has_left || !is_member || *record == 0 {
                 let named = change.incarnations.get(&id).filter(|_| is_member);
                 *record = named.copied().unwrap_or(0);

@@ -24,7 +24,9 @@ pub(super) struct Leadership {
     pub acknowledged: ByNode<Index>,
     /// The same, without the acknowledgements in doubt.
     pub acknowledged_while_sure: ByNode<Index>,
-    /// The first entry that it can write after each node has last gone back.
+    /// The same, without the acknowledgements of newcomers.
+    pub acknowledged_while_established: ByNode<Index>,
+    /// The first entry that it can write after each node has last forgotten something, or has begun without a log.
     pub barriers: ByNode<Index>,
     /// The last entry that each peer had acknowledged when it lost its log.
     pub forgotten: ByNode<Index>,

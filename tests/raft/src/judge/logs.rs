@@ -148,7 +148,6 @@ impl Judge {
         if last == Index::ZERO {
             return Ok(()); // it only tells its term
         }
-        self.check_not_lost(node, "acknowledges entries")?;
         let disk = self.records[node].disk;
         let entry = self.leaderships.get(term).and_then(|it| it.term_at(last));
         let is_stored = entry.is_some_and(|entry| self.leaderships.holds(disk.end, (entry, last)));
@@ -163,7 +162,12 @@ impl Judge {
         }
         if let Some(leadership) = self.leaderships.get_mut(term) {
             leadership.acknowledged[node] = leadership.acknowledged[node].max(last);
-            if letter.envelope.message.doubt().is_none() {
+            let mark = letter.envelope.message.doubt();
+            if mark.is_none_or(|it| !it.is_newcomer) {
+                let established = &mut leadership.acknowledged_while_established[node];
+                *established = last.max(*established);
+            }
+            if mark.is_none() {
                 let sure = &mut leadership.acknowledged_while_sure[node];
                 *sure = last.max(*sure);
             }

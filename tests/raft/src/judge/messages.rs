@@ -10,31 +10,18 @@ impl Judge {
     /// A message leaves a node.
     pub fn on_sent(&mut self, letter: &Letter, now: u64) -> Verdict {
         let Letter { from, to, .. } = *letter;
-        let (term, is_sure) = (
-            letter.envelope.term,
-            letter.envelope.message.doubt().is_none(),
-        );
+        let (term, mark) = (letter.envelope.term, letter.envelope.message.doubt());
         match letter.envelope.message.without_doubt() {
             Message::RequestVote(request) => {
                 self.campaigns.push((from, term, request.configuration));
                 Ok(())
             }
-            Message::ProposeConfChange { request, change } => {
-                self.check_barrier(from, *request, change.expected)
-            }
-            Message::ReadIndex { .. } => {
-                self.check_forwarded_read(from)?;
-                self.check_joiner(from, "confirms a read", term)
-            }
-            Message::BarrierRequest { nonce } => {
-                self.on_barrier_requested(from, *nonce, letter.origin.step);
-                Ok(())
-            }
+            Message::ReadIndex { .. } => self.check_forwarded_read(from),
             Message::RequestVoteResponse {
                 granted: true,
                 last_index,
                 last_term,
-            } => self.check_vote(from, to, term, (*last_term, *last_index), is_sure),
+            } => self.check_vote(from, to, term, (*last_term, *last_index), mark),
             Message::AppendEntriesResponse(
                 AppendResponse::Accepted { last } | AppendResponse::NoRoom { last },
             ) => self.check_acknowledgement(letter, *last),
@@ -67,18 +54,8 @@ impl Judge {
                 self.tally.count(Situation::Quiesced);
                 Ok(())
             }
-            Message::BarrierResponse {
-                index: Some(index), ..
-            } if self.may_name_alone(from, *index) => {
-                self.on_named_alone(to, *index);
-                Ok(())
-            }
             Message::ReadIndexResponse {
                 request,
-                index: Some(index),
-            }
-            | Message::BarrierResponse {
-                nonce: request,
                 index: Some(index),
             } => self.check_read_index(from, *request, *index, letter.origin.is_batched, now),
             _ => Ok(()),
@@ -97,10 +74,6 @@ impl Judge {
         } = &mut self.records[letter.to];
         match &letter.envelope.message {
             Message::RequestVote(_) => self.on_vote_requested(letter.to, from, term),
-            Message::BarrierResponse {
-                nonce,
-                index: Some(index),
-            } => self.on_barrier(letter.to, *nonce, (term, *index)),
             Message::DoubtResponse { .. } => *told_terms = *told_terms | Nodes::of(from),
             Message::InstallSnapshot { snapshot } => *offered = snapshot.index.max(*offered),
             Message::AppendEntries {
@@ -120,8 +93,7 @@ impl Judge {
         // A replica that may have forgotten a later term sends these, so they confirm no leader.
         let is_from_any_term = matches!(
             letter.envelope.message,
-            Message::BarrierRequest { .. }
-                | Message::HistoryRequest { .. }
+            Message::HistoryRequest { .. }
                 | Message::DoubtRequest { .. }
                 | Message::DoubtResponse { .. }
                 | Message::InDoubt { .. }

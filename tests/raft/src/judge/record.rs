@@ -40,16 +40,21 @@ impl View {
     };
 
     pub fn is_in_doubt(self) -> bool {
-        self.standing == Standing::Member && self.certainty != Certainty::Sure
+        self.standing != Standing::Left && self.certainty != Certainty::Sure
+    }
+
+    pub fn is_newcomer(self) -> bool {
+        self.standing != Standing::Left && self.certainty == Certainty::Newcomer
     }
 
     pub(super) fn of_disk(replica: &Replica) -> Self {
         let (description, log) = (&replica.disk.description, &replica.disk.log);
+        let has_evidence = replica.disk.may_have_forgotten || replica.disk.is_proven_outdated;
         let known = log.hard_state.commit.max(description.membership.index);
         Self {
             role: RoleName::Follower,
             standing: description.standing,
-            certainty: if replica.disk.may_have_forgotten {
+            certainty: if has_evidence && description.certainty != Certainty::Newcomer {
                 Certainty::InDoubt
             } else {
                 description.certainty
@@ -98,14 +103,6 @@ pub(crate) struct Record {
     pub(super) offered: Index,
     /// The last entry of the newest snapshot that it had at its start.
     pub(super) found_snapshot: Index,
-    /// The group's commit index at its start.
-    pub(super) started_at: Index,
-    /// A read index that covers that one has reached it.
-    pub(super) has_barrier: bool,
-    /// The number of the last question for its barrier. A deletion ends it.
-    pub(super) question: Option<u64>,
-    /// The lowest term and index that the group has named to its present joining replica.
-    pub(super) barrier: Option<End>,
     /// The newest configuration that any of its disks has stored.
     pub(super) described: Index,
     /// The newest configuration that has this node, and that any of its disks has stored.
@@ -113,7 +110,7 @@ pub(crate) struct Record {
     /// The last configuration without it that was sent to it since its last deletion.
     pub(super) told_removal: Option<Index>,
     pub(super) was_deleted: bool,
-    /// The first configuration without the life of this node that has lost its log. The largest index: none is committed yet.
+    /// The first configuration without the life of this node that has lost its disk. The largest index: none is committed yet.
     pub(super) counted_from: Index,
     /// The step in which it last lost its log.
     pub(super) forgot_in: u64,
@@ -146,10 +143,6 @@ impl Record {
         installed: Index::ZERO,
         offered: Index::ZERO,
         found_snapshot: Index::ZERO,
-        started_at: Index::ZERO,
-        has_barrier: false,
-        question: None,
-        barrier: None,
         described: Index::ZERO,
         counted_from: Index::ZERO,
         joined: Index::ZERO,

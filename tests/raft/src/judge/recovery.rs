@@ -102,7 +102,6 @@ impl Judge {
         self.incarnations.truncate(self.configurations.len());
         self.forgive_reads();
         for record in &mut self.records {
-            record.started_at = Index::ZERO;
             record.promise = Promise::NONE;
         }
         Ok(())
@@ -192,7 +191,7 @@ impl Judge {
     }
 
     /// A node that a recovery has left out must not learn the new term. It could win a higher one with others like it.
-    /// Until its removal, only the recovering replica knows that it is left out.
+    /// Until its removal, that concerns the recovering replica, and each survivor that still has its vote in the recovery's term.
     pub(super) fn check_outcast(&self, from: Node, envelope: &Envelope) -> Verdict {
         let to = super::node_of(envelope.to);
         let (own, outcast) = (self.records[from].memory, &self.records[to]);
@@ -201,6 +200,8 @@ impl Judge {
             RoleName::Leader => self.decides_alone(own.term, self.commit()),
             RoleName::Follower | RoleName::PreCandidate => false,
         };
+        let has_voted = (own.vote.filter(|_| own.term == envelope.term))
+            .is_some_and(|heir| self.recovery_of(super::node_of(heir), own.term).is_some());
         // The survivor of an earlier recovery may speak in its terms, whatever its disk has now.
         let has_leaped = self.recoveries.iter().any(|it| it.survivors.contains(to));
         let tells_term = outcast.is_dead
@@ -209,7 +210,7 @@ impl Judge {
             && envelope.message.is_response()
             && envelope.message.scope() != Scope::AnyTerm
             && epoch(envelope.term) > epoch(outcast.disk.term)
-            && (recovers || !self.configuration_at(own.membership).all().contains(to));
+            && (recovers || has_voted || !self.configuration_at(own.membership).all().contains(to));
         if tells_term {
             return Rule::Recovery.broken(format!(
                 "n{from} tells its term {} to n{to}, which the recovery has left out",

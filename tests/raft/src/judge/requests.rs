@@ -47,10 +47,8 @@ impl Judge {
 
     /// The request that a core knows by this number.
     fn request(&mut self, number: u64) -> Option<&mut Request> {
-        match self.numbers.iter().rfind(|it| it.0 == number) {
-            Some(&(_, own)) => self.own_request(own),
-            None => Some(&mut self.barriers.iter_mut().find(|it| it.0 == number)?.1),
-        }
+        let &(_, own) = self.numbers.iter().rfind(|it| it.0 == number)?;
+        self.own_request(own)
     }
 
     /// The request with this number of the judge.
@@ -86,30 +84,6 @@ impl Judge {
         self.numbers.push((number, self.last_request()));
     }
 
-    /// A joining or quarantined replica asks for its barrier. A repeated request has the same number.
-    pub(super) fn on_barrier_requested(&mut self, node: Node, number: u64, step: u64) {
-        if self.request(number).is_none() {
-            self.barriers.push((number, self.read_from(step)));
-            self.records[node].question = Some(number);
-        }
-    }
-
-    /// Whether a replica has drawn this number for its own question.
-    pub(super) fn is_barrier(&self, number: u64) -> bool {
-        self.barriers.iter().any(|it| it.0 == number)
-    }
-
-    /// A quarantined replica asks for its removal only when it knows all that was committed at its start.
-    pub(super) fn check_barrier(&self, node: Node, number: u64, known: Option<Index>) -> Verdict {
-        let due = self.records[node].started_at;
-        if self.is_barrier(number) && known < Some(due) {
-            return Rule::Removal.broken(format!(
-                "n{node} asks for its removal without a read index that covers entry {due}"
-            ));
-        }
-        Ok(())
-    }
-
     fn read_from(&self, step: u64) -> Request {
         Request::Read(Read {
             step,
@@ -122,8 +96,7 @@ impl Judge {
 
     /// A recovery may lose committed entries, and the open reads need not cover them.
     pub(super) fn forgive_reads(&mut self) {
-        let barriers = self.barriers.iter_mut().map(|it| &mut it.1);
-        for request in self.requests.iter_mut().chain(barriers) {
+        for request in &mut self.requests {
             if let Request::Read(read) = request {
                 (read.commit, read.newest_leader) = Default::default();
                 read.spans_recovery = read.is_confirmed;
@@ -206,8 +179,7 @@ impl Judge {
         is_batched: bool,
         now: u64,
     ) -> Verdict {
-        let is_of_client = !self.is_barrier(number); // a replica may get its barrier twice
-        let Some(&mut Request::Read(read)) = self.request(number).filter(|_| is_of_client) else {
+        let Some(&mut Request::Read(read)) = self.request(number) else {
             return Ok(());
         };
         if read.is_confirmed {

@@ -183,7 +183,7 @@ const TEXTS: [(Rule, [&str; 3]); 27] = [
         Rule::Amnesia,
         [
             "Amnesia",
-            "A replica that has lost its log neither votes nor acknowledges before its removal.",
+            "A wiped node counts only in a configuration that has recorded its new incarnation.",
             "thesis §3.8",
         ],
     ),

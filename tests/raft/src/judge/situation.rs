@@ -28,15 +28,17 @@ pub enum Situation {
     Quiesced,
     Returned,
     Quarantined,
-    AmnesiacRemoved,
+    QuarantineEnded,
+    ElectedWithNewcomer,
     WentBack,
+    RolledBack,
     DoubtEnded,
     ElectedByAll,
     Recorded,
     Wiped,
     Uncounted,
     ToldUncounted,
-    WipedRemoved,
+    WipedReplaced,
     StateLost,
     UnwrittenTail,
     UnwrittenBranch,
@@ -85,7 +87,7 @@ pub enum Situation {
 
 impl Situation {
     /// All of them, with their descriptions.
-    pub const NAMES: [(Self, &str); 75] = [
+    pub const NAMES: [(Self, &str); 77] = [
         (Self::Election, "a leader is elected"),
         (
             Self::TwoLeaders,
@@ -211,7 +213,11 @@ impl Situation {
         (Self::Returned, "a deleted replica is a member again"),
         (Self::StateLost, "a replica loses its state"),
         (Self::Quarantined, "a replica loses its log"),
-        (Self::AmnesiacRemoved, "a quarantined replica is removed"),
+        (Self::QuarantineEnded, "a snapshot replaces its state"),
+        (
+            Self::ElectedWithNewcomer,
+            "a leader needs the vote of a newcomer",
+        ),
         (
             Self::Recorded,
             "all members have stored each other's incarnations",
@@ -220,6 +226,7 @@ impl Situation {
             Self::WentBack,
             "a member returns to an earlier state of its disk",
         ),
+        (Self::RolledBack, "only a peer's note tells it so"),
         (Self::DoubtEnded, "it catches up, and is sure again"),
         (
             Self::ElectedByAll,
@@ -235,8 +242,8 @@ impl Situation {
             "it has entries when a peer tells it of that record",
         ),
         (
-            Self::WipedRemoved,
-            "a wiped node's former incarnation is removed",
+            Self::WipedReplaced,
+            "a wiped node's former incarnation is replaced or removed",
         ),
         (
             Self::Discarded,

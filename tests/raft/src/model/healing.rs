@@ -122,7 +122,8 @@ impl World {
 
     /// Whether a quorum with all data is sure to be left.
     fn is_bearable(&self) -> bool {
-        let is_whole = self.damaged.is_empty() && self.judge.in_doubt().is_empty();
+        let has_only_newcomers = (self.judge.in_doubt() - self.judge.newcomers()).is_empty();
+        let is_whole = self.damaged.is_empty() && has_only_newcomers;
         is_whole || self.can_spare(Nodes::default())
     }
 
@@ -131,7 +132,9 @@ impl World {
         let unfit = self.nodes_where(|it| it.is_dead || it.is_former_witness);
         let (absent, in_doubt) = (down | unfit | self.damaged, self.judge.in_doubt());
         self.judge.has_quorum_without(absent | in_doubt)
-            || self.judge.has_all_voters_without(absent)
+            || self
+                .judge
+                .has_all_voters_without(absent | self.judge.newcomers())
     }
 
     /// An operator starts the members that have no replica, exports the replicas that are set aside, and restarts a leader that

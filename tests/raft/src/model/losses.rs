@@ -80,8 +80,7 @@ impl World {
             return Ok(false);
         }
         self.count_loss(node);
-        self.judge.on_amnesia(node, self.steps);
-        self.judge.tally.count(Situation::Quarantined);
+        self.judge.on_log_lost(node);
         self.damage(
             node,
             |Replica {

@@ -35,6 +35,7 @@ impl World {
             let is_witness = match named {
                 _ if other > self.setup.nodes => return false,
                 Change::Remove(_) => continue,
+                Change::Replace(_) => return false, // only a leader proposes this
                 _ if self.replicas[other].is_dead => return false,
                 Change::Update(_) => {
                     let incarnation = self.replicas[other].incarnation(&self.setup);

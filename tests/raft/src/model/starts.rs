@@ -67,6 +67,7 @@ impl World {
         let tally = &mut self.judge.tally;
         tally.count_if(process.writes > 0, Situation::LostWrite);
         self.judge.on_crashed(node);
+        self.forget_sightings(node);
         self.pending(node, |it| *it = Pending::default());
         for peer in (self.setup.all() - Nodes::of(node)).iter() {
             self.break_connection(node, peer);

@@ -99,6 +99,8 @@ pub enum Act {
     CopyDisk,
     /// It restarts with what that copy has, and its log reports a cut.
     GoBack,
+    /// It restarts with what that copy has, and only a peer's note tells it so.
+    RollBack,
     /// It restarts, and its log reports a cut that has lost nothing.
     Tear,
     /// It gets wrong evidence of a rollback while it runs.
@@ -139,7 +141,7 @@ const FATES: [(Fate, &str); 3] = [
 ];
 
 /// The acts whose only argument is their node.
-const ACTS: [(Act, &str); 42] = [
+const ACTS: [(Act, &str); 43] = [
     (Act::Timeout, "timeout"),
     (Act::Write, "write"),
     (Act::Apply, "apply"),
@@ -179,6 +181,7 @@ const ACTS: [(Act, &str); 42] = [
     (Act::RollBackRecord, "roll-back-record"),
     (Act::CopyDisk, "copy-disk"),
     (Act::GoBack, "go-back"),
+    (Act::RollBack, "roll-back"),
     (Act::Tear, "tear"),
     (Act::Suspect, "suspect"),
     (Act::LoseGroup, "lose-group"),

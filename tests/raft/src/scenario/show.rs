@@ -88,6 +88,7 @@ pub fn change_word(change: Change) -> String {
         Change::Witness(_) => 'w',
         Change::Remove(_) => 'r',
         Change::Update(_) => 'u',
+        Change::Replace(_) => 'n',
     };
     format!("{letter}{}", change.node())
 }
@@ -148,7 +149,7 @@ pub fn message(envelope: &Envelope) -> String {
 }
 
 /// The results of [`name`].
-pub const MESSAGE_NAMES: [&str; 33] = [
+pub const MESSAGE_NAMES: [&str; 32] = [
     "PreVote",
     "PreVoteResponse",
     "RequestVote",
@@ -171,8 +172,7 @@ pub const MESSAGE_NAMES: [&str; 33] = [
     "LeadershipOffer",
     "WillingToLead",
     "WakeUp",
-    "BarrierRequest",
-    "BarrierResponse",
+    "Barrier",
     "MembershipRequest",
     "RemovalNotice",
     "CommitNotice",
@@ -209,8 +209,7 @@ pub fn name(message: &Message) -> &'static str {
         Message::LeadershipOffer => "LeadershipOffer",
         Message::WillingToLead => "WillingToLead",
         Message::WakeUp => "WakeUp",
-        Message::BarrierRequest { .. } => "BarrierRequest",
-        Message::BarrierResponse { .. } => "BarrierResponse",
+        Message::Barrier { .. } => "Barrier",
         Message::MembershipRequest => "MembershipRequest",
         Message::RemovalNotice(_) => "RemovalNotice",
         Message::CommitNotice(_) => "CommitNotice",
@@ -268,7 +267,8 @@ fn body(message: &Message) -> String {
             Ok(index) => format!(" index={index}"),
             Err(reason) => format!(" refused: {reason}"),
         },
-        Message::ReadIndexResponse { index, .. } | Message::BarrierResponse { index, .. } => {
+        Message::Barrier { index, .. } => format!(" index={index}"),
+        Message::ReadIndexResponse { index, .. } => {
             index.map_or(" refused".to_owned(), |index| format!(" index={index}"))
         }
         Message::RemovalNotice(report)
@@ -292,7 +292,6 @@ fn body(message: &Message) -> String {
         | Message::WillingToLead
         | Message::WakeUp
         | Message::MembershipRequest
-        | Message::BarrierRequest { .. }
         | Message::HistoryRequest { .. }
         | Message::ReadIndex { .. } => String::new(),
     }

@@ -27,7 +27,8 @@ const DAMAGES: [Act; 4] = [
     Act::DamageEntry,
 ];
 
-const DOUBTS: [Act; 8] = [
+const DOUBTS: [Act; 9] = [
+    Act::RollBack,
     Act::CopyDisk,
     Act::CopyDisk,
     Act::GoBack,

@@ -323,10 +323,17 @@ pub fn go_back(
         };
         plan.extend([progress, Move::Drain(pick(rng, &[2, 6, 60]))]);
     }
-    plan.push(at(
-        member,
-        pick(rng, &[Act::GoBack, Act::GoBack, Act::LoseGroup]),
-    ));
+    if world.setup.has(Flag::Meetings) && one_in(rng, 2) {
+        // The member writes a stamp, which its next note announces.
+        let tick = Move::Take(Step::Tick(Nodes::of(member), 1));
+        plan.extend([tick, DRAIN].repeat(pick(rng, &[2, 22])));
+        plan.push(at(member, Act::RollBack));
+    } else {
+        plan.push(at(
+            member,
+            pick(rng, &[Act::GoBack, Act::GoBack, Act::LoseGroup]),
+        ));
+    }
     let torn = world.setup.all().iter().filter(|_| one_in(rng, 4));
     plan.extend(torn.map(|node| at(node, Act::Tear)));
     let cut_off = [leader].into_iter().filter(|_| one_in(rng, 2));

@@ -12,7 +12,8 @@ use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::effects::{Refusal, Snapshot};
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::raft::message::{
-    AppendResponse, Envelope, JoinRefusal, JoinRequest, Message, Presence, Report, VoteRequest,
+    AppendResponse, DoubtMark, Envelope, JoinRefusal, JoinRequest, Message, Presence, Report,
+    VoteRequest,
 };
 use multiraft_engine::shard::{ApplyTask, Fetch, Loaded, Shard, ShardInput, TurnEffects};
 use multiraft_engine::snapshot::SnapshotDone;
@@ -467,6 +468,9 @@ fn join_request(input: &mut Unstructured<'_>) -> Result<JoinRequest> {
     Ok(JoinRequest {
         node: node(input)?,
         incarnation: number(input)?,
+        doubt: (input.arbitrary::<bool>()?)
+            .then(|| doubt_mark(input))
+            .transpose()?,
         member: Member {
             role: [MemberRole::Voter, MemberRole::Learner, MemberRole::Witness]
                 [input.int_in_range(0..=2)?],
@@ -582,12 +586,9 @@ fn message(input: &mut Unstructured<'_>) -> Result<Message> {
         33 => Message::HistoryRequest {
             nonce: number(input)?,
         },
-        34 => Message::BarrierRequest {
+        34 | 35 => Message::Barrier {
             nonce: number(input)?,
-        },
-        35 => Message::BarrierResponse {
-            nonce: number(input)?,
-            index: index_or_none(input)?,
+            index: Index(number(input)?),
         },
         36..=38 => doubt_message(input)?,
         23 => Message::Join(Box::new(join_request(input)?)),
@@ -602,13 +603,26 @@ fn message(input: &mut Unstructured<'_>) -> Result<Message> {
     })
 }
 
+fn doubt_mark(input: &mut Unstructured<'_>) -> Result<DoubtMark> {
+    Ok(DoubtMark {
+        nonce: number(input)?,
+        is_newcomer: input.arbitrary()?,
+    })
+}
+
 fn doubt_message(input: &mut Unstructured<'_>) -> Result<Message> {
     let nonce = number(input)?;
-    let presences = [Presence::Blank, Presence::Begun, Presence::OtherFounding];
+    let presences = [
+        Presence::Blank,
+        Presence::Begun,
+        Presence::OtherFounding,
+        Presence::OtherFoundingWithAsker,
+    ];
     let message = message(input)?;
     Ok(if message.counts_for_quorum() {
         let response = Box::new(message);
-        Message::InDoubt { nonce, response }
+        let mark = doubt_mark(input)?;
+        Message::InDoubt { mark, response }
     } else if input.arbitrary()? {
         let founders = input.arbitrary()?;
         Message::DoubtRequest { nonce, founders }

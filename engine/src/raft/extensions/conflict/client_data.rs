@@ -23,7 +23,7 @@ impl Group {
     /// Whether `search_for_client_data` has covered the whole log, and has found no client command.
     fn is_proven_free_of_client_data(&self, conflict: &Conflict) -> bool {
         let end = (self.log.last(), self.log.last_term());
-        // A quarantined replica is one that may have lost its log. Its state machine may still have client data.
+        // A quarantined replica has lost its log. Its state machine may still have client data.
         !conflict.may_have_client_data && conflict.searched_up_to == end && !self.is_quarantined()
     }
 

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::raft::membership::Configuration;
 use crate::raft::quorum::{VoteResult, joint_index};
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId};
@@ -24,6 +25,42 @@ impl Group {
 
     fn applied_voters(&self) -> impl Iterator<Item = NodeId> {
         self.configuration.halves().into_iter().flatten().copied()
+    }
+
+    /// Whether the word of all voters is a quorum, in view of the [newcomers](super#newcomers) among them.
+    fn do_all_voters_count(&self) -> bool {
+        // An operator has chosen the survivors of a quorum recovery.
+        if self.survivors().is_some()
+            || !self.all_voters().into_iter().any(|id| self.is_newcomer(id))
+        {
+            return true;
+        }
+        let lacks_sure_voter = |it: &Configuration| it.has_quorum_of(|id| self.is_in_doubt(id));
+        !lacks_sure_voter(&self.configuration)
+            && !(self.logged_configurations()).any(|(_, next)| lacks_sure_voter(&next))
+    }
+
+    /// Whether a leader may change the voters to `next`. The voters that have the log must be able to admit the others:
+    ///
+    /// - Each quorum has one of them. Newcomers would otherwise never count.
+    /// - One of them has data, because a witness gets each entry after such a voter.
+    ///
+    /// A voter counts as a newcomer until it has acknowledged its own addition, because its node may replace the replica until then.
+    pub(in crate::raft) fn can_admit_newcomers_of(&self, next: &Configuration) -> bool {
+        #[cfg(feature = "scenarios")]
+        if self.has_blank_voters {
+            return true;
+        }
+        let is_established = |id| {
+            let mut peers = self.progress();
+            !self.is_newcomer(id)
+                && (id == self.node
+                    || peers.any(|(at, peer)| at == id && peer.holds_own_addition()))
+        };
+        let has_established_data =
+            (next.all().into_iter()).any(|id| next.may_lead(id) && is_established(id));
+        next.halves() == self.configuration.halves()
+            || (has_established_data && !next.has_quorum_of(|id| !is_established(id)))
     }
 
     /// Whether this replica knows of a doubt that an election must allow for: its own, or that of a voter in its campaign.
@@ -51,14 +88,12 @@ impl Group {
             return result;
         }
         let has_granted = |id| candidate.votes.get(&id) == Some(&true);
-        let is_in_doubt =
-            |id| candidate.doubts.contains_key(&id) || (id == self.node && self.doubt.is_some());
         let has_sure_majority = self
             .configuration
-            .has_quorum_of(|id| has_granted(id) && !is_in_doubt(id));
+            .has_quorum_of(|id| has_granted(id) && !self.is_in_doubt(id));
         let voters = self.all_voters();
         let has_all = !self.log.has_unscanned_entries() && voters.iter().all(|&id| has_granted(id));
-        if has_sure_majority || has_all {
+        if has_sure_majority || (has_all && self.do_all_voters_count()) {
             return VoteResult::Won;
         }
         // A campaign begins with the applied voters. The future ones are asked once only their votes are missing.
@@ -94,7 +129,7 @@ impl Group {
         let limit_of_change = self.pending_configuration().map_or(on_all, |(index, _)| {
             index.max(self.lowest_of(self.all_voters(), matched))
         });
-        let on_all = Some(on_all).filter(in_own_term);
+        let on_all = Some(on_all).filter(|index| in_own_term(index) && self.do_all_voters_count());
         let on_all = on_all.map(|index| index.min(limit_of_change));
         on_sure_majority
             .filter(in_own_term)
@@ -111,7 +146,8 @@ impl Group {
         let mut voters = self.applied_voters();
         self.configuration.has_quorum_of(is_sure)
             || (self.configuration.has_quorum_of(&is_included)
-                && voters.all(|id| is_included(id) || self.own_recovery_excludes(id)))
+                && voters.all(|id| is_included(id) || self.own_recovery_excludes(id))
+                && self.do_all_voters_count())
     }
 
     /// Returns the lowest match index of these voters. A quorum recovery has given up its lost members, so they do not count.

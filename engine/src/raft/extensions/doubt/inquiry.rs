@@ -21,10 +21,14 @@
 //!
 //! A sole voter has nobody to ask. It [listens](Group::listen_for) instead, so that the members of a group that has grown from it
 //! can reach it first.
+//!
+//! A blank replica that the existing group lists as a member does not follow that group, because its initial membership is wrong.
+//! Its node replaces it with a joining replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Doubt;
+use crate::raft::membership::Membership;
 use crate::raft::message::{Message, Presence};
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
@@ -48,7 +52,13 @@ impl Doubt {
     /// Whether the replica is blank, and a voter has reported that its group exists already.
     fn knows_other_founding(&self) -> bool {
         let mut responses = self.inquiry.responses.values();
-        self.is_founding && responses.any(|it| *it == Presence::OtherFounding)
+        self.is_founding()
+            && responses.any(|it| {
+                matches!(
+                    it,
+                    Presence::OtherFounding | Presence::OtherFoundingWithAsker
+                )
+            })
     }
 
     fn is_listening(&self) -> bool {
@@ -72,9 +82,45 @@ impl Group {
         }
     }
 
-    /// Returns the other voters that have not responded to a replica in doubt.
+    /// Whether a peer may soon tell a blank replica that its group exists. A guarantor that is not connected is not expected to.
+    pub(crate) fn awaits_objection(&self, is_connected: impl Fn(NodeId) -> bool) -> bool {
+        self.doubt.as_ref().is_some_and(|doubt| {
+            let may_respond =
+                |id: &NodeId| is_connected(*id) || !doubt.inquiry.guarantors.contains(id);
+            doubt.is_founding()
+                && (doubt.is_listening() || self.silent_voters().iter().any(may_respond))
+        })
+    }
+
+    /// Returns a voter that knows a blank replica's group with other initial members, or has left it. The result is `None` if the
+    /// existing group lists this node, which then joins it.
+    pub(crate) fn objector(&self) -> Option<NodeId> {
+        let doubt = self.doubt.as_ref().filter(|doubt| doubt.is_founding())?;
+        let reporter_of = |presence| {
+            doubt
+                .inquiry
+                .responses
+                .iter()
+                .find(|(_, it)| **it == presence)
+        };
+        let is_listed = reporter_of(Presence::OtherFoundingWithAsker).is_some();
+        reporter_of(Presence::OtherFounding)
+            .filter(|_| !is_listed)
+            .map(|(&voter, _)| voter)
+    }
+
+    /// Whether this blank replica must give way to a joining one, because a peer's group has other initial members and lists it.
+    pub(in crate::raft) fn must_join_instead(&self, reported: &Membership) -> bool {
+        self.doubt.as_ref().is_some_and(|doubt| doubt.is_founding())
+            && self.log.last() == Index::ZERO
+            && reported.lists_incarnation(self.node, self.incarnation)
+            && (reported.founders_digest())
+                .is_some_and(|digest| Some(digest) != self.membership.founders_digest())
+    }
+
+    /// Returns the other voters that have not responded to a replica in doubt. A replica without a log does not know its voters.
     fn silent_voters(&self) -> BTreeSet<NodeId> {
-        let Some(doubt) = &self.doubt else {
+        let Some(doubt) = self.doubt.as_ref().filter(|_| !self.must_join()) else {
             return BTreeSet::new();
         };
         let mut voters = self.all_voters();
@@ -101,7 +147,7 @@ impl Group {
         doubt.inquiry.ticks = doubt.inquiry.ticks.saturating_add(1);
         let (ticks, timeout) = (doubt.inquiry.ticks, self.limits.election_ticks);
         let is_due = (ticks < timeout && ticks.is_power_of_two()) || ticks.is_multiple_of(timeout);
-        if is_due && (doubt.is_founding || self.leader.is_none()) {
+        if is_due && (doubt.is_founding() || self.leader.is_none()) {
             self.ask_voters();
         }
         self.end_doubt_of_new_group();
@@ -123,9 +169,14 @@ impl Group {
         // A membership without its founders comes from stored data that has no such record.
         let own_founders = self.membership.founders_digest();
         let has_other_founders = own_founders.is_some() && own_founders != founders;
-        let presence = if hides_term || has_other_founders {
+        let has_begun = (self.term(), self.log.last()) != (Term::ZERO, Index::ZERO);
+        let presence = if hides_term {
             Presence::OtherFounding
-        } else if self.must_join() || (self.term(), self.log.last()) != (Term::ZERO, Index::ZERO) {
+        } else if has_other_founders && has_begun && self.configuration.contains(from) {
+            Presence::OtherFoundingWithAsker
+        } else if has_other_founders {
+            Presence::OtherFounding
+        } else if self.must_join() || has_begun {
             Presence::Begun
         } else {
             Presence::Blank
@@ -152,7 +203,7 @@ impl Group {
         }
         if let Some(doubt) = &mut self.doubt {
             doubt.inquiry.responses.insert(from, presence);
-            if doubt.is_founding && presence == Presence::OtherFounding {
+            if doubt.is_founding() && presence == Presence::OtherFounding {
                 tracing::warn!(group = %self.id, node = %from, "this node does not found the group, because that node knows it with other initial members or has left it: join the group instead");
             }
         }
@@ -161,7 +212,7 @@ impl Group {
 
     /// Ends the doubt of a blank replica that each other voter has cleared.
     fn end_doubt_of_new_group(&mut self) {
-        let Some(doubt) = self.doubt.as_ref().filter(|doubt| doubt.is_founding) else {
+        let Some(doubt) = self.doubt.as_ref().filter(|doubt| doubt.is_founding()) else {
             return;
         };
         let inquiry = &doubt.inquiry;
@@ -171,7 +222,7 @@ impl Group {
             Some(Presence::Blank) => true,
             Some(Presence::Begun) => inquiry.guarantors.contains(id),
             None => inquiry.guarantors.contains(id) && has_waited,
-            Some(Presence::OtherFounding) => false,
+            Some(Presence::OtherFounding | Presence::OtherFoundingWithAsker) => false,
         };
         // A term shows a listening replica that the group exists.
         if doubt.is_listening() || (inquiry.listens_until > 0 && self.term() > Term::ZERO) {
@@ -201,6 +252,7 @@ impl Group {
             doubt.inquiry.ticks >= self.limits.election_ticks
                 && self.leader.is_none()
                 && !self.is_stopped()
+                && !self.must_join()
                 && !doubt.knows_other_founding()
                 && !absent.contains(&self.node)
                 && !self.all_voters().is_disjoint(absent)
@@ -222,7 +274,8 @@ impl Group {
             _ if self.leader.is_some() || !self.campaigns_in_doubt() => BTreeSet::new(),
             Role::PreCandidate(candidate) | Role::Candidate(candidate) => {
                 let mut voters = self.all_voters();
-                voters.retain(|id| *id != self.node && !candidate.votes.contains_key(id));
+                let is_awaited = |id| !candidate.votes.contains_key(&id) || self.is_newcomer(id);
+                voters.retain(|&id| id != self.node && is_awaited(id));
                 voters
             }
             Role::Follower | Role::Leader(_) => self.silent_voters(),

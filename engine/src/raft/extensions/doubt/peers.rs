@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::block::EntryKind;
-use crate::raft::message::{AppendResponse, Message, Sender};
+use crate::raft::effects::Snapshot;
+use crate::raft::message::{AppendResponse, DoubtMark, Message, Sender};
 use crate::raft::progress::Wanted;
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId};
@@ -13,7 +14,7 @@ use crate::types::{Index, NodeId};
 /// The newest doubt that a leader has heard of from a peer. The record stays after that doubt has ended.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::raft) struct PeerDoubt {
-    nonce: u64,
+    mark: DoubtMark,
     barrier: Index,
 }
 
@@ -22,20 +23,20 @@ impl Group {
     pub(in crate::raft) fn record_peer_doubt(
         &mut self,
         sender: Sender,
-        nonce: u64,
+        mark: DoubtMark,
         response: &Message,
     ) {
-        let is_of_own_term = sender.term == self.term();
+        let is_from_peer = sender.term == self.term() && self.configuration.contains(sender.node);
         match (&mut self.role, response) {
             (Role::PreCandidate(candidate), Message::PreVoteResponse { .. })
             | (Role::Candidate(candidate), Message::RequestVoteResponse { .. }) => {
-                candidate.doubts.insert(sender.node, nonce);
+                candidate.doubts.insert(sender.node, mark);
             }
-            (Role::Leader(_), Message::HeartbeatResponse { .. }) if is_of_own_term => {
-                self.name_barrier(sender.node, nonce);
+            (Role::Leader(_), Message::HeartbeatResponse { .. }) if is_from_peer => {
+                self.name_barrier(sender.node, mark);
             }
-            (Role::Leader(_), Message::AppendEntriesResponse(response)) if is_of_own_term => {
-                self.name_barrier(sender.node, nonce);
+            (Role::Leader(_), Message::AppendEntriesResponse(response)) if is_from_peer => {
+                self.name_barrier(sender.node, mark);
                 self.forget_stale_match(sender.node, *response);
             }
             _ => {} // The response's handler ignores it too.
@@ -43,7 +44,7 @@ impl Group {
     }
 
     /// Makes a new leader's first entry the barrier of the doubts that it knows: its own, and those of its voters.
-    pub(in crate::raft) fn name_first_barriers(&mut self, doubts: &BTreeMap<NodeId, u64>) {
+    pub(in crate::raft) fn name_first_barriers(&mut self, doubts: &BTreeMap<NodeId, DoubtMark>) {
         let (term, barrier) = (self.term(), self.log.last());
         if let Some(doubt) = &mut self.doubt {
             doubt.barrier = Some((term, barrier));
@@ -51,25 +52,45 @@ impl Group {
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
-        for (&id, &nonce) in doubts {
-            leader.doubts.insert(id, PeerDoubt { nonce, barrier });
+        for (&id, &mark) in doubts {
+            leader.doubts.insert(id, PeerDoubt { mark, barrier });
         }
     }
 
-    /// Tells a peer its barrier. For a new doubt, the leader first appends that entry, and forgets what the peer has acknowledged.
-    fn name_barrier(&mut self, to: NodeId, nonce: u64) {
+    /// Ends the doubt of a witness before its addition. A witness is a voter from then on, and could not wait for a quorum.
+    ///
+    /// The witness gets a snapshot, which has no file, once its barrier is committed. Returns whether it was sent. No change of the
+    /// membership may be pending.
+    pub(in crate::raft) fn prepare_witness(&mut self, to: NodeId, mark: DoubtMark) -> bool {
+        let index = self.log.commit();
+        let is_committed = self
+            .name_barrier(to, mark)
+            .is_some_and(|barrier| barrier <= index);
+        if is_committed {
+            let snapshot = Snapshot {
+                index,
+                term: self.term(),
+                membership: Box::new(self.membership().clone()),
+            };
+            self.send(to, Message::InstallSnapshot { snapshot });
+        }
+        is_committed
+    }
+
+    /// Tells a node its barrier, and returns it. For a new doubt, the leader first appends that entry, and forgets what the node has
+    /// acknowledged.
+    fn name_barrier(&mut self, to: NodeId, mark: DoubtMark) -> Option<Index> {
         let (term, last) = (self.term(), self.log.last());
         let Role::Leader(leader) = &mut self.role else {
-            return;
+            return None;
         };
-        let Some(peer) = leader.peers.get_mut(&to) else {
-            return;
-        };
-        let known = leader.doubts.get(&to).filter(|doubt| doubt.nonce == nonce);
+        let known = leader.doubts.get(&to).filter(|doubt| doubt.mark == mark);
         let barrier = known.map_or(last.next(), |doubt| doubt.barrier);
         if known.is_none() {
-            peer.forget_match(last);
-            leader.doubts.insert(to, PeerDoubt { nonce, barrier });
+            if let Some(peer) = leader.peers.get_mut(&to) {
+                peer.forget_match(last);
+            }
+            leader.doubts.insert(to, PeerDoubt { mark, barrier });
             // A leader that leaves the group appends nothing more. The peer then gets its barrier from the next one.
             if !leader.is_leaving {
                 self.log.stage(term, EntryKind::Noop, Bytes::new());
@@ -77,8 +98,9 @@ impl Group {
             }
         }
         self.record_waiting_client(to, barrier); // The peer learns of the commit at once.
-        let index = Some(barrier);
-        self.send(to, Message::BarrierResponse { nonce, index });
+        let (nonce, index) = (mark.nonce, barrier);
+        self.send(to, Message::Barrier { nonce, index });
+        Some(barrier)
     }
 
     /// Forgets a match index that the peer's rejection contradicts. An acknowledgement from before the doubt may have arrived late.
@@ -94,21 +116,34 @@ impl Group {
         }
     }
 
-    /// Whether this leader must take the member for one in doubt. The member may be the leader itself.
-    ///
-    /// A member is sure from the moment at which it holds its committed barrier, even before it learns of that commit.
+    /// Whether this leader or candidate must take the member for one in doubt. The member may be the replica itself.
     pub(in crate::raft) fn is_in_doubt(&self, id: NodeId) -> bool {
-        let Role::Leader(leader) = &self.role else {
-            return false;
-        };
-        if id == self.node {
-            return self.doubt.is_some() && !self.has_committed_in_term();
+        self.doubt_of(id).is_some()
+    }
+
+    /// Whether this leader or candidate must take the member for a newcomer.
+    pub(in crate::raft) fn is_newcomer(&self, id: NodeId) -> bool {
+        self.doubt_of(id).is_some_and(|mark| mark.is_newcomer)
+    }
+
+    /// Returns a member's present doubt, as far as this replica knows.
+    ///
+    /// For a leader, a member is sure from the moment at which it holds its committed barrier, even before it learns of that commit.
+    fn doubt_of(&self, id: NodeId) -> Option<DoubtMark> {
+        match &self.role {
+            Role::Leader(_) if id == self.node => {
+                self.doubt_mark().filter(|_| !self.has_committed_in_term())
+            }
+            _ if id == self.node => self.doubt_mark(),
+            Role::Leader(leader) => {
+                let (doubt, peer) = (leader.doubts.get(&id)?, leader.peers.get(&id)?);
+                (peer.matched.min(self.log.commit()) < doubt.barrier).then_some(doubt.mark)
+            }
+            Role::PreCandidate(candidate) | Role::Candidate(candidate) => {
+                candidate.doubts.get(&id).copied()
+            }
+            Role::Follower => None,
         }
-        let is_short_of = |doubt: &PeerDoubt| {
-            let peer = leader.peers.get(&id);
-            peer.is_some_and(|peer| peer.matched.min(self.log.commit()) < doubt.barrier)
-        };
-        leader.doubts.get(&id).is_some_and(is_short_of)
     }
 
     /// Whether this replica leads, and must take any member for one in doubt.

@@ -188,5 +188,25 @@ fn no_guarantor_clears_a_group_that_exists_with_other_initial_members() {
             (replica.leader(), replica.certainty()),
             (None, Certainty::Founding)
         );
+        assert_eq!(replica.objector(), Some(id(1)));
     }
+}
+
+/// The group's changes would make a wrong membership of the blank replica's initial one.
+#[test]
+fn a_blank_replica_takes_no_entries_of_a_group_with_other_initial_members() {
+    let mut cluster = Cluster::new(/* pre_vote */ true);
+    let mut grown = Disk::committed(5);
+    let mut first = grown.membership.clone();
+    first.members.remove(&id(3));
+    first.record_founders();
+    grown.membership.keep_founders_of(&first);
+    grown.membership.incarnations.remove(&id(3));
+    cluster.start(1, grown.clone());
+    cluster.start(2, grown);
+    cluster.start(3, founding());
+    cluster.pass(LONG_TICKS);
+    assert!(cluster.replica(1).leader().is_some());
+    let blank = cluster.replica(3);
+    assert_eq!((blank.log.last(), blank.objector()), (Index::ZERO, None));
 }

@@ -21,7 +21,7 @@
 //!
 //! - In a **quorum recovery**, an operator makes a group that has lost its quorum continue with only some of its members.
 //! - An **incarnation** is the random id of a node's data directory. A group's membership records it for each member.
-//! - A **quarantined** replica may have lost votes or entries. It must leave the group and join again.
+//! - A **quarantined** replica has lost its log in a repair, and has kept its state.
 //! - A **removal notice** is a message with the sender's membership, which tells its receiver that it is not a member.
 
 use std::sync::Arc;
@@ -157,8 +157,13 @@ impl Group {
         deferred: Vec<Deferred>,
     ) {
         self.remove_rival(sender.node);
+        let has_begun = theirs.leads || applied > Index::ZERO;
+        if has_begun && self.must_join_instead(reported) {
+            self.effects().joins = Some(Box::new(reported.clone()));
+            return;
+        }
         if self.lacks_acknowledged_entry(sender.term, &theirs) {
-            if self.certainty() != Certainty::InDoubt {
+            if matches!(self.certainty(), Certainty::Sure | Certainty::Founding) {
                 tracing::error!(group = %self.id, leader = %sender.node, "this replica lacks an entry that it has acknowledged, so its node runs on an earlier copy of its data directory: the replica is in doubt until it has caught up");
             }
             self.on_rollback();

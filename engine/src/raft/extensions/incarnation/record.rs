@@ -13,8 +13,7 @@ impl Group {
     /// Returns a copy of the change. The copy also records this leader's incarnation, unless the membership has it already, or
     /// the change is empty.
     ///
-    /// A voter needs that record before it can issue a [barrier](crate::raft::extensions::barrier) to a new voter on its own.
-    /// The record also protects a group that starts with a single member:
+    /// The record protects a group that starts with a single member:
     ///
     /// 1. Node A, the only member, adds node B in its first tick, before it has recorded any incarnation.
     /// 2. A is restored from a copy of its disk that precedes the addition. A thus takes itself for the only member, and leads alone.

@@ -12,11 +12,12 @@
 //! 3. The replica checks that the notice is current ([`removal`](crate::raft::extensions::removal)), and that the two logs have not
 //!    diverged. It then stops campaigning, and votes only for a candidate with a newer configuration than the reported one.
 //! 4. The node deletes the replica and joins again (`shard/rejoining.rs`). A replica with data first waits for a quorum's notices.
-//! 5. The leader removes the old incarnation, and adds the new one. The old incarnation may still be running, so the leader
+//! 5. The leader records the new incarnation in place of the old one. The old incarnation may still be running, so the leader
 //!    first waits for two things: an election timeout without a message from it, and a repeated join request
 //!    ([`joining`](crate::raft::extensions::joining)).
+//! 6. The new replica keeps the member's role. It is [in doubt](crate::raft::extensions::doubt#newcomers) until it has caught up.
 
-use crate::raft::membership::{Member, MemberRole, Membership};
+use crate::raft::membership::{Member, Membership};
 use crate::raft::{Group, Joins, Role};
 use crate::types::Index;
 
@@ -35,8 +36,8 @@ impl Group {
     ///
     /// A replica that may have data waits for the notices of a quorum. One notice is not enough, because its sender may lack that data.
     ///
-    /// A replica may have data if its log has entries, or if it is *quarantined*. A quarantined replica may have lost log entries to a
-    /// corrupt or rolled-back disk, but its state machine's data remains.
+    /// A replica may have data if its log has entries, or if it is *quarantined*. A quarantined replica has lost its log in a
+    /// repair, but its state machine's data remains.
     pub(crate) fn choose_rejoin_target(&self) -> Option<Member> {
         let reported = self.report_of_other_incarnation()?;
         let may_have_data = self.log.last() > Index::ZERO || self.is_quarantined();
@@ -60,16 +61,6 @@ impl Group {
         let is_from_bootstrap = self.membership.index == Index::ZERO;
         if is_from_bootstrap && reported.founders_differ_from(&self.membership) {
             member.address = local_member.address.clone();
-        }
-        // The node normally keeps the reported role too. The exception is a voter that lost its disk again during an earlier rejoin,
-        // while it was still a learner. It must rejoin as a voter.
-        //
-        // The *format* reveals that case. It is the version of the state machine's commands that a node supports (`formats.rs`). A node
-        // announces its format to the group only after its rejoin is complete, so a lower recorded format means an unfinished rejoin.
-        let lacks_announcement = reported.formats.of(self.node) < self.format.supported;
-        let missed_promotion = member.role == MemberRole::Learner && lacks_announcement;
-        if missed_promotion && local_member.role == MemberRole::Voter {
-            member.role = MemberRole::Voter;
         }
         Some(member)
     }

@@ -40,7 +40,7 @@ impl Group {
     ) -> bool {
         let (from, incarnation) = (sender.node, sender.incarnation);
         let is_sender_uncounted = self.membership.has_other_incarnation(from, incarnation);
-        // The first two arms decide at once, and return from the function.
+        // The first arm decides at once, and returns from the function.
         let is_exempt = match message {
             // A node's own join request must name the same incarnation as the connection on which it arrives.
             Message::Join(request) if request.node == from => {
@@ -48,14 +48,6 @@ impl Group {
                     self.send_report(from, Message::RemovalNotice);
                 }
                 return incarnation == 0 || request.incarnation == incarnation;
-            }
-            // This request only asks for a confirmed commit index, and counts towards no quorum. It must be accepted, because a
-            // replica that may have lost data needs that index before it accepts a removal notice (`quarantine.rs`).
-            Message::BarrierRequest { .. } => {
-                if is_sender_uncounted {
-                    self.send_report(from, Message::RemovalNotice);
-                }
-                return true;
             }
             // A leader's messages are exempt unless the leader is uncounted. They are also exempt if this replica's record may be
             // outdated (see "Outdated records" above).
@@ -73,7 +65,7 @@ impl Group {
             | Message::CommitNotice(_)
             | Message::HistoryRequest { .. }
             | Message::HistoryResponse(_)
-            | Message::BarrierResponse { .. }
+            | Message::Barrier { .. }
             | Message::DoubtRequest { .. }
             | Message::DoubtResponse { .. }
             | Message::Join(_)

@@ -3,29 +3,12 @@
 //! The caller of the Raft core sets a [`DesiredMembership`]. The replica then sends a request every half election timeout, until the
 //! applied membership matches. Each request is idempotent, so a lost request or a change of leader needs no special handling.
 //!
-//! A join has these steps:
-//!
-//! 1. The node creates an empty replica. That replica is **joining** until step 4.
-//! 2. The replica asks the leader for a recent commit index, its **barrier** ([`crate::raft::extensions::barrier`]). A voter must
-//!    reject a candidate that lacks committed entries, and an empty log does not show which entries those are. The replica therefore
-//!    never votes without a barrier.
-//! 3. The replica sends `Join`, and the leader adds the node as a learner.
-//! 4. The replica installs its first snapshot.
-//! 5. The replica sends `Join` again, and the leader promotes it to the requested role.
-//!
-//! Two kinds of node differ from these steps:
-//!
-//! - A **witness** is a voter that stores no data. Step 3 adds it as a voter, so it needs no promotion.
-//! - A **wiped** node has lost its data directory, but the group still records that directory's random id, its **incarnation**. The
-//!   leader removes the earlier incarnation before it adds the node again.
-//!
 //! A node that has left a group returns only by joining: it refuses to bootstrap that group id again. Its new replica starts with the
 //! term and vote of the earlier one, if the node still stores them.
 
-use std::collections::BTreeSet;
-
+use crate::description::Certainty;
 use crate::raft::conf_change::{Change, ConfChange, Transition};
-use crate::raft::membership::{Member, MemberRole};
+use crate::raft::membership::Member;
 use crate::raft::message::{JoinRefusal, JoinRequest, Message};
 use crate::raft::proposals::NO_REQUEST;
 use crate::raft::{Group, Role};
@@ -90,13 +73,13 @@ impl Group {
     ///
     /// Even with that role and address, the join is incomplete in these cases:
     ///
-    /// - The replica is still joining.
+    /// - The replica is still a newcomer.
     /// - The configuration is joint.
     /// - The replica has stopped serving, because its log has diverged from a peer's.
     /// - The group has not recorded this node's current incarnation yet.
     pub(crate) fn is_member_as(&self, requested: &Member) -> bool {
         let member = self.membership.members.get(&self.node);
-        !self.must_join()
+        self.certainty() != Certainty::Newcomer
             && self.is_own_incarnation_recorded()
             && !self.is_stopped_by_conflict()
             && self.membership.joint.is_none()
@@ -104,9 +87,10 @@ impl Group {
     }
 
     /// Whether this node has asked for a role and an address that it does not have yet.
-    pub(in crate::raft) fn is_join_pending(&self) -> bool {
+    pub(crate) fn is_join_pending(&self) -> bool {
         let desired = self.lifecycle.membership_goal().map(|goal| &goal.desired);
         matches!(desired, Some(DesiredMembership::Join(member)) if !self.is_member_as(member))
+            && !self.is_quarantined()
     }
 
     /// Counts a tick, and sends the next request for the desired membership if it is due.
@@ -120,18 +104,12 @@ impl Group {
             return;
         }
         goal.ticks_until_request = interval;
-        // A replica is *quarantined* if it may have lost a vote or an acknowledged entry. It must leave before it can join again.
-        if self.is_quarantined() {
-            self.request_own_removal();
-            return;
-        }
-        let Some(goal) = self.lifecycle.membership_goal() else {
-            return;
-        };
         match goal.desired.clone() {
             DesiredMembership::Join(member) if self.is_member_as(&member) => {
                 self.lifecycle.set_membership_goal(None); // The goal is reached.
             }
+            // A quarantined replica is a member already, or must first be deleted, because its state may need an export.
+            DesiredMembership::Join(_) if self.is_quarantined() => {}
             DesiredMembership::Join(member) => self.send_join_request(member),
             DesiredMembership::Leave => self.request_to_leave(),
         }
@@ -164,19 +142,7 @@ impl Group {
         }
     }
 
-    /// Whether this replica is joining as a witness.
-    pub(in crate::raft) fn joins_as_witness(&self) -> bool {
-        let role = self.requested_member().map(|requested| requested.role);
-        role == Some(MemberRole::Witness) && self.must_join()
-    }
-
-    /// Sends a join request, and a barrier request if the replica still needs a barrier. The order depends on the kind of node:
-    ///
-    /// | Node | Order of the requests |
-    /// |---|---|
-    /// | New, with data | Both at once. |
-    /// | Wiped, with data | `Join` first. The barrier request follows when the group has removed the earlier incarnation. |
-    /// | Witness | The barrier request first. `Join` follows when the barrier is durable. |
+    /// Sends a join request.
     ///
     /// If this replica is the leader, the request can only be for a new address. The leader handles that request itself, and sends nothing.
     fn send_join_request(&mut self, member: Member) {
@@ -184,6 +150,7 @@ impl Group {
             node: self.node,
             incarnation: self.incarnation,
             member,
+            doubt: self.doubt_mark(),
         };
         if matches!(self.role, Role::Leader(_)) {
             if let Err(reason) = self.append_join_change(&request) {
@@ -191,43 +158,21 @@ impl Group {
             }
             return;
         }
-        // The possible recipients are the known members, and the contacts: further nodes that a joining replica has been told about.
-        let mut peers = self.configuration.all();
-        peers.extend(self.lifecycle.contacts());
-        peers.remove(&self.node);
-        let may_request_barrier = self.joins_as_witness() || !self.group_has_other_incarnation();
-        if self.awaits_barrier() && may_request_barrier {
-            self.request_barrier(peers.clone());
-        }
-        let Some(to) = self.next_recipient(self.leader, &peers) else {
-            return;
-        };
-        let join = Message::Join(Box::new(request));
-        if !self.joins_as_witness() {
-            return self.send(to, join);
-        }
-        // A witness sends `Join` only when its barrier is on the disk. Otherwise the group could deadlock:
-        // 1. The leader adds the witness, and from then on may need it for a quorum.
-        // 2. The witness counts for no quorum until it has a barrier.
-        // 3. The leader cannot issue a barrier without a quorum.
-        if self.awaits_barrier() {
-            // Only the leader can supply the barrier, and it may not be among `peers`. The response to this request lists all members.
-            self.send(to, Message::MembershipRequest);
-        } else {
-            self.send_when_durable(to, join);
+        // A witness gets its vote by this request, so the end of its doubt must be durable.
+        if let Some(to) = self.next_recipient() {
+            self.send_when_durable(to, Message::Join(Box::new(request)));
         }
     }
 
-    /// Returns the recipient of the next request: the leader if it is known, or else each of `peers` in turn, in the order of
+    /// Returns the recipient of the next request: the leader if it is known, or else each peer in turn, in the order of
     /// their ids. Returns `None` if no membership is desired, or no other node is known.
-    pub(in crate::raft) fn next_recipient(
-        &mut self,
-        leader: Option<NodeId>,
-        peers: &BTreeSet<NodeId>,
-    ) -> Option<NodeId> {
+    fn next_recipient(&mut self) -> Option<NodeId> {
+        // The peers are the known members, and the contacts: further nodes that a joining replica has been told about.
+        let mut peers = self.configuration.all();
+        peers.extend(self.lifecycle.contacts());
         let goal = self.lifecycle.membership_goal_mut()?;
         let other_peers = || peers.iter().copied().filter(|&id| id != self.node);
-        let leader = leader.filter(|&id| id != self.node);
+        let leader = self.leader.filter(|&id| id != self.node);
         // Each id is greater than `None`, so the first request goes to the lowest id.
         let next_peer = || other_peers().find(|&id| Some(id) > goal.last_recipient);
         let first_peer = || other_peers().next();

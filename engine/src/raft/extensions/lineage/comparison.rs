@@ -39,7 +39,7 @@ pub(in crate::raft) enum Relation {
 /// The facts about one replica that a comparison of histories uses.
 pub(in crate::raft) struct Evidence<'a> {
     pub summary: &'a HistorySummary,
-    /// The whole stored lineage of a replica that may have lost entries ([`quarantine`](crate::raft::extensions::quarantine)), and
+    /// The whole stored lineage of a replica that has lost its log in a repair, and
     /// `None` for any other replica. `summary` omits the marks of lost entries, but those marks still show which founding the replica
     /// stems from.
     pub quarantined_lineage: Option<&'a Lineage>,

@@ -16,7 +16,7 @@
 //!
 //! - In a **quorum recovery**, an operator forces a minority of the group to continue alone. Each recovery raises the term by a large,
 //!   fixed amount, so `recovery_count` can derive the number of past recoveries from a term.
-//! - A **quarantined** replica may have lost votes or entries, and asks for its own removal.
+//! - A **quarantined** replica has lost its log in a repair, so it cannot compare its state with the group's.
 //! - A node whose disk was replaced has a new **incarnation**, the random id of its data directory. Its replica leaves in order to join
 //!   again, once a notice shows that the group has recorded the old incarnation (`report_of_other_incarnation`).
 
@@ -38,7 +38,7 @@ impl Group {
             .lifecycle
             .removal_notices()
             .filter(|notices| notices.has_senders());
-        !self.must_join() && !self.is_quarantined() && removal_notices.is_some_and(spans_recovery)
+        !self.must_join() && removal_notices.is_some_and(spans_recovery)
     }
 
     /// Whether the quorum that continues without this replica may lack some of its data. The node then writes that data to a backup
@@ -47,24 +47,21 @@ impl Group {
     /// The result depends on the reason for the removal:
     /// - An ordinary removal loses no data.
     /// - A quorum recovery may always lose some.
-    /// - A replica that is quarantined, or has a new incarnation, leaves on its own initiative. Its data is safe only if the notices of
-    ///   a quorum show that their senders have its committed entries.
+    /// - A replica with a new incarnation leaves on its own initiative. Its data is safe only if the notices of a quorum show that their
+    ///   senders have its committed entries.
     pub(crate) fn may_hold_last_copy(&self) -> bool {
         let Some(notices) = self.lifecycle.removal_notices() else {
             return false;
         };
-        let is_log_empty = self.log.last() == Index::ZERO;
-        let has_lost_term = self.log.last_term() > self.term(); // An intact replica has no entry from a later term than its own.
-        if is_log_empty || has_lost_term {
-            // The log is empty or the stored term is damaged. A quarantined replica may still have data in its state machine. The group
-            // may lack that data if a quorum recovery took place between the replica's current term and the term of the notices.
+        if self.log.last() == Index::ZERO {
+            // A quarantined replica may still have data in its state machine. The group may lack that data if a quorum recovery took
+            // place between the replica's current term and the term of the notices.
             let has_term_to_compare = self.term() > Term::ZERO;
             return self.is_quarantined()
                 && has_term_to_compare
                 && recovery_count(notices.term) != recovery_count(self.term());
         }
-        let leaves_on_own_initiative =
-            self.is_quarantined() || self.report_of_other_incarnation().is_some();
+        let leaves_on_own_initiative = self.report_of_other_incarnation().is_some();
         let spans_recovery = recovery_count(notices.term) != recovery_count(self.log.last_term());
         let quorum_has_committed_entries =
             || notices.has_quorum_of(|peer_log| peer_log == PeerLog::HasCommittedEntries);

@@ -7,16 +7,16 @@
 //! only index 15. The replica therefore ignores a sender that has not applied the last configuration change in the replica's own log.
 //! That check suffices: a replica that has acknowledged any entry after index 20 also has the change at index 20 in its log.
 //!
-//! Three kinds of replica have special rules:
+//! Two kinds of replica have special rules:
 //!
-//! - A **joining** replica is new to the group, and has no log yet.
+//! - A **joining** or quarantined replica has no log.
 //! - A **wiped** replica has lost its disk. A node's **incarnation** is the random id of its data directory, so the group still lists
 //!   this node with the incarnation of the lost disk (`has_other_incarnation`).
-//! - A **quarantined** replica may have lost votes or entries. It asks for its own removal, in order to join again.
 
 use std::collections::BTreeMap;
 
 use super::{PeerLog, RemovalNotices};
+use crate::description::Certainty;
 use crate::raft::Group;
 use crate::raft::extensions::recovery::recovery_count;
 use crate::raft::membership::Membership;
@@ -49,12 +49,6 @@ impl Group {
             && membership.has_other_incarnation(self.node, self.incarnation);
         if recovery_count(term) < recovery_count(self.term()) && !is_wiped {
             return; // A quorum recovery has excluded the sender, and may have undone its changes.
-        }
-        if self.joins_as_witness() && self.awaits_barrier() {
-            // This step is unrelated to removal. The replica is joining as a witness (a voter without data), and must first ask the leader
-            // for the commit index (its *barrier*). Any of the reported members may be the leader, so the replica remembers them all.
-            self.add_contacts(membership.configuration().all());
-            self.learn_addresses(membership);
         }
         if !self.shows_own_removal(membership, applied) {
             return;
@@ -102,24 +96,17 @@ impl Group {
         let reveals_old_incarnation =
             reports_other_incarnation && self.must_join() && !self.group_has_other_incarnation();
         // Check 1: A replica that waits to be added ignores the report, because it expects to be missing from the membership.
+        // Only a newcomer can wait to replace another incarnation.
+        let cannot_be_added = reports_other_incarnation && self.certainty() != Certainty::Newcomer;
         let awaits_addition =
-            self.is_join_pending() && !self.is_quarantined() && !reveals_old_incarnation;
+            self.is_join_pending() && !reveals_old_incarnation && !cannot_be_added;
         // Check 2: A joining replica ignores a sender that may not know of its addition yet. That is a sender that has not applied the
         // log up to `leader_index`, the highest index that a leader has reported to this replica.
         let leader_index = self.lifecycle.leader_reported_index();
         let sender_is_behind = self.must_join()
             && !reveals_old_incarnation
             && leader_index.is_some_and(|index| applied < index);
-        // A quarantined replica may have forgotten that it was removed and added again. `notice_may_predate_rejoin` keeps it from
-        // accepting a notice of that old removal.
-        if is_outdated
-            || sender_is_behind
-            || awaits_addition
-            || self.notice_may_predate_rejoin(applied)
-        {
-            return false;
-        }
-        lacks_this_replica
+        lacks_this_replica && !(is_outdated || sender_is_behind || awaits_addition)
     }
 }
 

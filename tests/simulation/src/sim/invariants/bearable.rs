@@ -4,7 +4,7 @@
 //! state, only if in each configuration that may come to decide:
 //!
 //! 1. a majority of each half remembers all that it has promised: it meets every quorum that committed an entry.
-//!    Beside a loss, a new voter without the log is not part of that majority, because no quorum could name its barrier;
+//!    Beside a loss, a newcomer is not part of that majority, because its vote counts only with all others;
 //! 2. somebody with data is left who can lead. That is so when a majority has data; else, beside witnesses and
 //!    replicas without their state, one must have the longest log of all.
 //!
@@ -14,7 +14,7 @@
 
 use std::collections::BTreeSet;
 
-use multiraft_engine::description::{Description, Standing};
+use multiraft_engine::description::{Certainty, Description, Standing};
 use multiraft_engine::raft::conf_change::{Change, ConfChange};
 use multiraft_engine::raft::membership::{Configuration, Membership};
 use multiraft_engine::traits::PeerAddress;
@@ -67,11 +67,13 @@ impl Invariants {
                 let data = half.iter().filter(is_data).count();
                 has_majority_of_data &= is_majority(data, half);
                 let intact = half.iter().filter(|&&id| remembers(id, membership));
-                let voting = intact.clone().filter(|&&id| !self.needs_barrier(id, group));
+                let voting = intact
+                    .clone()
+                    .filter(|&&id| !self.may_be_newcomer(id, group));
                 intact.count() == half.len() || is_majority(voting.count(), half)
             });
             let mut heirs = configuration.voters.iter().filter(is_data);
-            // The last member that leaves ends its group; one that has forgotten everything asks for its removal itself.
+            // The last member that leaves ends its group, and a member that has forgotten everything cannot continue it.
             let members = membership.members.keys();
             let members: Vec<NodeId> = members
                 .copied()
@@ -151,6 +153,11 @@ impl Invariants {
         latest.is_some_and(|latest| self.is_whole(id, group, latest))
     }
 
+    /// Whether a repair has ever discarded the node's log of the group.
+    pub fn has_lost_log(&self, id: NodeId, group: GroupId) -> bool {
+        self.losses.contains_key(&(id, group))
+    }
+
     /// Whether a node is a member now.
     pub fn is_member(&self, id: NodeId, group: GroupId) -> bool {
         let latest = self.in_force[&group].all().last();
@@ -221,15 +228,16 @@ impl Invariants {
             .and_then(|disk| disk.durable.get(&group))
     }
 
-    /// Whether a node has no log of the group, and gets one by joining. An absent founder bootstraps the group instead.
+    /// Whether a node is a newcomer, or becomes one by joining. An absent founder bootstraps the group instead.
     /// A replica that the group has removed may be deleted at any moment, even if it is added again.
-    fn needs_barrier(&self, id: NodeId, group: GroupId) -> bool {
+    fn may_be_newcomer(&self, id: NodeId, group: GroupId) -> bool {
         let is_founding = self.in_force[&group].founders.contains(&id) && self.is_blank(id, group);
         let log = self.log(id, group).filter(|log| log.is_member());
         let stays = |description: &Description| {
             let all = self.in_force[&group].all();
             let mut since = all.filter(|it| it.index >= description.membership.index);
-            since.all(|it| it.configuration().contains(id))
+            description.certainty != Certainty::Newcomer
+                && since.all(|it| it.configuration().contains(id))
         };
         !is_founding
             && !log

@@ -3,6 +3,7 @@
 //! A replica whose node has ever lost a log counts as absent, which can only hide a winner. The check ends with a group's
 //! quorum recovery, whose outcasts could elect each other.
 
+use multiraft_engine::description::Certainty;
 use multiraft_engine::types::{GroupId, Index, NodeId};
 use multiraft_judges_scenarios::judge::{Configuration, Demand, Node, Stance, electable};
 
@@ -51,8 +52,8 @@ fn electors<'a>(
             end: log.end(),
             unfit_in: (id == candidate).then_some(electorate.configuration),
             demand: Demand::of_log(log.end()),
-            is_sure: true, // no whole log has lost anything
-            all_voters: electorate.configuration.voting(),
+            certainty: Certainty::Sure, // no whole log has lost anything
+            pending: None,
         })
     };
     let stances: Vec<Stance> = electorate

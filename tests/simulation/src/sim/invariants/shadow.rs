@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use multiraft_engine::block::{Block, EntryKind};
-use multiraft_engine::description::{Description, Standing};
+use multiraft_engine::description::{Certainty, Description, Standing};
 use multiraft_engine::raft::conf_change::ConfChange;
 use multiraft_engine::traits::{GroupWrite, StoredGroup};
 use multiraft_engine::types::{HardState, Index, Term};
@@ -40,6 +40,7 @@ impl Shadow {
             hard_state,
             description: description.map(|description| Description {
                 standing: Standing::Quarantined,
+                certainty: Certainty::Newcomer,
                 ..description
             }),
             ..Self::default()

@@ -263,7 +263,7 @@ impl World {
 
     /// Whether an enrolled founder has to bootstrap its group, and may not join it.
     ///
-    /// A joiner votes only when a quorum without it has named its barrier. A group that needs the founder's vote would stay
+    /// A joiner's vote counts only together with those of all other voters. A group that needs the founder's vote would stay
     /// without a leader (scenario `limit_joining_founder`), so the steward of an enrolled node bootstraps it too.
     pub(super) fn is_founding(&self, group: GroupId, id: NodeId) -> bool {
         let is_founder = |founders: &Membership| founders.members.contains_key(&id);

@@ -21,8 +21,10 @@ impl World {
         } else if *error == Withdrawal::InDoubt.into() {
             let went_back = (self.volumes.as_ref()).is_some_and(|it| it.rolled_back.contains(&id));
             assert!(
-                went_back || self.cut.contains(&(group, id)),
-                "node {id} is in doubt in group {group}, but its disk never went back and its log was never cut"
+                went_back
+                    || self.cut.contains(&(group, id))
+                    || self.invariants.has_lost_log(id, group),
+                "node {id} is in doubt in group {group}, but its disk never went back and its log was never cut or repaired"
             );
         } else if *error == Withdrawal::Conflict.into() {
             assert!(

@@ -1,8 +1,8 @@
-//! A joining replica by itself: what it does before and after its group has named a barrier.
+//! A joining or quarantined replica by itself: what it does before and after its barrier.
 
 use bytes::Bytes;
 use multiraft_engine::block::{Block, EntryKind};
-use multiraft_engine::description::{Description, Standing};
+use multiraft_engine::description::{Certainty, Description, Standing};
 use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::effects::{Input, Snapshot};
 use multiraft_engine::raft::incarnation::Identity;
@@ -38,10 +38,10 @@ fn three_voters(index: u64) -> Membership {
 
 /// Node 1, whose earlier replica has left by this entry. Zero: the node has no record of one.
 fn joiner(left_by: u64) -> Group {
-    joining(three_voters(left_by))
+    without_log(Description::new(Standing::Joining, three_voters(left_by)))
 }
 
-fn joining(membership: Membership) -> Group {
+fn without_log(description: Description) -> Group {
     let stored = StoredGroup {
         group: GroupId(1),
         meta: Bytes::new(),
@@ -50,7 +50,6 @@ fn joining(membership: Membership) -> Group {
         terms: Vec::new(),
         may_have_forgotten: false,
     };
-    let description = Description::new(Standing::Joining, membership);
     let limits = Limits {
         check_quorum: false,
         ..Limits::default()
@@ -74,17 +73,20 @@ fn hear(group: &mut Group, term: u64, message: Message) -> Vec<Message> {
     sent.map(|envelope| envelope.message).collect()
 }
 
-/// The only response of a replica without a barrier to a heartbeat is its question.
-fn question(group: &mut Group, term: u64) -> u64 {
-    match hear(group, term, HEARTBEAT)[..] {
-        [Message::BarrierRequest { nonce }] => nonce,
-        ref other => panic!("{other:?}"),
-    }
+/// Returns the number with which the replica marks its response to a heartbeat. That response confirms no read.
+fn nonce_of(group: &mut Group, term: u64) -> u64 {
+    let responses = hear(group, term, HEARTBEAT);
+    let Message::InDoubt { mark, response } = &responses[0] else {
+        panic!("{responses:?}");
+    };
+    assert!(mark.is_newcomer);
+    assert_eq!(**response, Message::HeartbeatResponse { read_round: 0 });
+    mark.nonce
 }
 
 fn name_barrier(group: &mut Group, index: u64, term: u64) {
-    let (nonce, index) = (question(group, 1), Some(Index(index)));
-    hear(group, term, Message::BarrierResponse { nonce, index });
+    let (nonce, index) = (nonce_of(group, term), Index(index));
+    hear(group, term, Message::Barrier { nonce, index });
 }
 
 fn snapshot(index: u64, term: u64) -> Message {
@@ -96,82 +98,110 @@ fn snapshot(index: u64, term: u64) -> Message {
     Message::InstallSnapshot { snapshot }
 }
 
-/// Whether a candidate with a long log gets the vote in this configuration.
-fn votes_in(group: &mut Group, configuration: u64) -> bool {
+/// Returns the replica's response to a candidate with a long log.
+fn vote(group: &mut Group) -> Message {
     let request = VoteRequest {
         last_index: Index(100),
         last_term: Term(8),
         transfer: false,
-        configuration: Index(configuration),
+        configuration: Index(4),
     };
     let term = group.term().0 + 10;
-    let responses = hear(group, term, Message::RequestVote(request));
-    let is_vote = |it: &Message| matches!(it, Message::RequestVoteResponse { granted: true, .. });
-    responses.iter().any(is_vote)
+    hear(group, term, Message::RequestVote(request)).remove(0)
+}
+
+fn is_granted(vote: &Message) -> bool {
+    matches!(
+        vote.without_doubt(),
+        Message::RequestVoteResponse { granted: true, .. }
+    )
 }
 
 #[test]
-fn a_joiner_counts_for_nothing_without_a_barrier() {
-    for left_by in [0, 3] {
-        let mut group = joiner(left_by);
-        let (nonce, index) = (question(&mut group, 3) ^ 1, Some(Index(2)));
-        hear(&mut group, 3, Message::BarrierResponse { nonce, index });
-        let responses = hear(&mut group, 3, snapshot(12, 3));
-        assert!(matches!(responses[..], [Message::BarrierRequest { .. }]));
-        assert!(group.is_joining() && !votes_in(&mut group, 50));
-    }
-}
-
-#[test]
-fn a_joiner_votes_from_its_barrier_on_whatever_its_node_remembers() {
-    for left_by in [0, 3, 30] {
-        let mut group = joiner(left_by);
+fn a_joiner_votes_as_a_newcomer_until_it_holds_its_barrier() {
+    for (snapshot_index, is_newcomer) in [(None, true), (Some(11), true), (Some(12), false)] {
+        let mut group = joiner(0);
         name_barrier(&mut group, 12, 3);
-        assert!(!votes_in(&mut group, 11) && votes_in(&mut group, 12));
+        if let Some(index) = snapshot_index {
+            hear(&mut group, 3, snapshot(index, 3));
+            assert!(!group.is_joining());
+        }
+        let vote = vote(&mut group);
+        assert!(is_granted(&vote));
+        assert_eq!(
+            vote.doubt().map(|mark| mark.is_newcomer),
+            is_newcomer.then_some(true)
+        );
     }
 }
 
 #[test]
-fn a_joiner_echoes_no_leader_from_before_its_barrier() {
+fn a_joiner_ignores_the_barrier_of_an_earlier_replica() {
     let mut group = joiner(0);
-    name_barrier(&mut group, 12, 3);
-    let echo = Message::HeartbeatResponse { read_round: 1 };
-    assert!(!hear(&mut group, 2, HEARTBEAT).contains(&echo));
-    assert!(hear(&mut group, 3, HEARTBEAT).contains(&echo));
+    let (nonce, index) = (nonce_of(&mut group, 3) ^ 1, Index(2));
+    hear(&mut group, 3, Message::Barrier { nonce, index });
+    hear(&mut group, 3, snapshot(12, 3));
+    assert_eq!(group.certainty(), Certainty::Newcomer);
 }
 
 #[test]
-fn a_joiner_declines_a_snapshot_from_before_its_barrier_and_asks_for_a_newer_one() {
-    let mut group = joiner(0);
+fn a_quarantined_replica_keeps_its_state_until_a_snapshot_reaches_its_barrier() {
+    let mut group = without_log(Description::new(Standing::Quarantined, three_voters(0)));
+    hear(&mut group, 3, snapshot(12, 3));
     name_barrier(&mut group, 12, 3);
     let newer = AppendResponse::StateMissing { from: Index(12) };
-    let newer = Message::AppendEntriesResponse(newer);
-    assert!(hear(&mut group, 3, snapshot(11, 3)).contains(&newer));
-    assert!(hear(&mut group, 3, HEARTBEAT).contains(&newer));
-    assert!(group.is_joining());
+    let responses = hear(&mut group, 3, snapshot(11, 3));
+    assert_eq!(
+        *responses[0].without_doubt(),
+        Message::AppendEntriesResponse(newer)
+    );
+    assert!(group.is_quarantined());
     hear(&mut group, 3, snapshot(12, 3));
-    assert!(!group.is_joining());
+    assert_eq!(
+        (group.standing(), group.certainty()),
+        (Standing::Member, Certainty::Sure)
+    );
 }
 
-/// Its request to join may have added it, and a later replica in its place could wait for a barrier for ever.
+/// A leader that needed its vote could commit no barrier, and would prevent a quorum recovery.
 #[test]
-fn a_witness_is_counted_from_its_barrier_on() {
-    for (role, is_counted) in [(MemberRole::Witness, true), (MemberRole::Learner, false)] {
-        let mut membership = three_voters(0);
-        let place = membership.members.get_mut(&id(1)).unwrap();
-        place.role = role;
-        let wish = DesiredMembership::Join(place.clone());
-        let mut group = joining(membership);
-        group.step(Input::Wish(Some(wish)));
-        let sent = group.take_effects(&mut |_, _, _| Ok(Vec::new())).send;
-        let Message::BarrierRequest { nonce } = sent[0].message else {
-            panic!("{sent:?}");
-        };
-        assert!(!group.may_count_as_member());
-        let index = Some(Index(12));
-        hear(&mut group, 3, Message::BarrierResponse { nonce, index });
-        assert_eq!(group.may_count_as_member(), is_counted);
-    }
+fn a_quarantined_replica_grants_no_vote() {
+    let mut group = without_log(Description::new(Standing::Quarantined, three_voters(0)));
+    assert!(!is_granted(&vote(&mut group)));
+}
+
+#[test]
+fn a_new_witness_is_sure_before_its_addition() {
+    let mut membership = three_voters(0);
+    let place = membership.members.get_mut(&id(1)).unwrap();
+    place.role = MemberRole::Witness;
+    let wish = DesiredMembership::Join(place.clone());
+    let mut group = without_log(Description {
+        is_witness: true,
+        ..Description::new(Standing::Joining, membership)
+    });
+    group.step(Input::Wish(Some(wish)));
+    let sent = group
+        .take_effects(&mut |_, _, _| Ok(Vec::new()))
+        .send_when_durable;
+    let Message::Join(request) = &sent[0].message else {
+        panic!("{sent:?}");
+    };
+    let (nonce, index) = (request.doubt.unwrap().nonce, Index(12));
+    hear(&mut group, 3, Message::Barrier { nonce, index });
+    let mut membership = Box::new(three_voters(4));
+    membership.members.remove(&id(1));
+    let term = Term(3);
+    let snapshot = Snapshot {
+        index,
+        term,
+        membership,
+    };
+    hear(&mut group, 3, Message::InstallSnapshot { snapshot });
+    assert_eq!(
+        (group.standing(), group.certainty()),
+        (Standing::Member, Certainty::Sure)
+    );
 }
 
 /// Its addition is at most at the leader's commit index. Members that have applied less may not know of it.
@@ -179,7 +209,6 @@ fn a_witness_is_counted_from_its_barrier_on() {
 fn a_joiner_believes_its_removal_only_from_members_that_know_of_its_addition() {
     for (applied, has_left) in [(11, false), (12, true)] {
         let mut group = joiner(0);
-        name_barrier(&mut group, 12, 3);
         let append = Message::AppendEntries {
             prev_index: Index(12),
             prev_term: Term(3),
