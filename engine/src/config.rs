@@ -75,9 +75,9 @@ pub struct Config {
     /// The delay of leader balancing, in ticks. Each group has one preferred voter, so that the leaders spread evenly over the
     /// nodes. If another node leads, that voter asks for the leadership after this delay. 0 disables the balancing.
     pub lead_again_ticks: u32,
-    /// The time after the node's start in which it founds no group with itself as the only voter. The node may have lost its disk, and
-    /// such a group may have grown since. The time must exceed the longest pause between a peer's attempts to connect.
-    pub sole_founder_delay: Duration,
+    /// The time after the node's start in which it leads no group with itself as the only voter. Its disk may be empty or an earlier
+    /// copy, and such a group may have grown since. The time must exceed the longest pause between a peer's attempts to connect.
+    pub sole_voter_delay: Duration,
     /// The seed of the randomized election timeouts, for tests. `None` selects a random seed.
     pub seed: Option<u64>,
 }
@@ -149,7 +149,7 @@ impl Config {
             entry_cache_bytes: 64 << 20,
             forward_ticks: 100,
             lead_again_ticks: 100,
-            sole_founder_delay: Duration::from_secs(3),
+            sole_voter_delay: Duration::from_secs(3),
             seed: None,
         }
     }

@@ -154,7 +154,7 @@ pub enum BootstrapError {
     /// The group already exists on this node with different members.
     #[error("group {0} runs here with another membership")]
     Exists(GroupId),
-    /// That node knows the group with other initial members, or has left it. This node's blank replica never founds the group, and
+    /// That node knows the group with other members, or has left it. This node's blank replica never founds the group, and
     /// leaves when a quorum has told it that it is no member.
     #[error(
         "node {1} knows group {0} with other initial members, or has left it: join the group instead, or use another group id"

@@ -24,7 +24,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use self::note::Note;
-use self::record::{Record, Sighting};
+use self::record::{Record, Sighting, Sightings};
 use crate::traits::{NoteKind, StoredNode};
 use crate::types::{GroupId, NodeId};
 
@@ -95,7 +95,7 @@ impl Meetings {
         let note = Note {
             stamps: state.durable.stamps.clone(),
             accepted_proof: state.durable.proofs.get(&peer).copied(),
-            sighting: state.record.sightings.get(&peer).copied(),
+            sightings: (state.record.sightings.get(&peer).cloned()).unwrap_or_default(),
             groups: (kind == NoteKind::First).then(groups),
         };
         note.encode()
@@ -120,7 +120,7 @@ impl Meetings {
                 .or_insert_with(|| fresh.clone());
         }
         state.take_stamp(peer, incarnation, &note);
-        if state.take_proof(peer, note.sighting) {
+        if state.take_proof(peer, &note.sightings) {
             tracing::error!(node = %peer, "that node has seen later data of this one, so this node runs on an earlier copy of its data directory: its replicas are in doubt until they have caught up");
             self.rollbacks
                 .store(state.record.rollbacks, Ordering::Release);
@@ -153,10 +153,12 @@ impl Meetings {
         peers
     }
 
-    /// Whether a peer had the group when it first connected to this process.
-    pub(crate) fn is_listed(&self, group: GroupId) -> bool {
+    /// Returns the peers that had the group when they first connected to this process.
+    pub(crate) fn peers_with(&self, group: GroupId) -> BTreeSet<NodeId> {
         let state = self.state.lock();
-        state.fresh_lists.values().any(|list| list.contains(&group))
+        let lists = state.fresh_lists.iter();
+        let with_group = lists.filter(|(_, list)| list.contains(&group));
+        with_group.map(|(&peer, _)| peer).collect()
     }
 
     /// Records that a group has written to the log.
@@ -200,22 +202,18 @@ impl Meetings {
 impl State {
     /// Stores the peer's newest stamp, unless that would replace the evidence of a rollback that the peer has not stored yet.
     fn take_stamp(&mut self, peer: NodeId, incarnation: u64, note: &Note) {
-        let known = self.record.sightings.get(&peer);
-        let proves_rollback = known.is_some_and(|known| {
-            known.incarnation == incarnation
-                && note.stamps.lack(known.stamp)
-                && note.accepted_proof != Some(known.stamp)
-        });
+        let known = (self.record.sightings.get(&peer)).and_then(|it| it.of(incarnation));
+        let proves_rollback = known
+            .is_some_and(|known| note.stamps.lack(known) && note.accepted_proof != Some(known));
         if let Some(stamp) = note.stamps.newest().filter(|_| !proves_rollback) {
-            let sighting = Sighting { incarnation, stamp };
-            self.record.sightings.insert(peer, sighting);
+            let sightings = self.record.sightings.entry(peer).or_default();
+            sightings.insert(Sighting { incarnation, stamp });
         }
     }
 
     /// Checks what a peer has seen of this node. Returns whether that is a new proof of a rollback.
-    fn take_proof(&mut self, peer: NodeId, sighting: Option<Sighting>) -> bool {
-        let own = sighting.filter(|sighting| sighting.incarnation == self.incarnation);
-        let Some(Sighting { stamp, .. }) = own else {
+    fn take_proof(&mut self, peer: NodeId, sightings: &Sightings) -> bool {
+        let Some(stamp) = sightings.of(self.incarnation) else {
             return false;
         };
         let record = &mut self.record;
@@ -228,6 +226,8 @@ impl State {
 
     fn count_rollback(&mut self) {
         self.record.rollbacks = self.record.rollbacks.wrapping_add(1);
+        // The peer replaces its proof with the newest stamp. That stamp must tell this life from the copy, which may be used again.
+        self.record.stamps.raise(self.start);
         self.record.lists = self.fresh_lists.clone();
         self.pause = Duration::ZERO;
     }

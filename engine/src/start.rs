@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::config::Config;
-use crate::description::{Description, Standing};
+use crate::description::{Certainty, Description, Standing};
 use crate::error::StartError;
 use crate::raft::effects::Snapshot;
 use crate::shard::{Loaded, PeerBudget, RejoinPolicy, Shard, Supervision};
@@ -94,8 +94,28 @@ impl<M: StateMachine> Start<'_, M> {
             shard.restore_left(stored, description);
             return Ok(());
         }
-        let loaded = load(stored, description, &**self.machine, self.snapshots)?;
-        shard.restore(stored, loaded);
+        let is_in_doubt = stored.may_have_forgotten
+            || matches!(
+                description.certainty,
+                Certainty::InDoubt | Certainty::Newcomer
+            );
+        let load = |stored, description| load(stored, description, &**self.machine, self.snapshots);
+        match load(stored, description) {
+            // The cut has taken applied entries, so the rest of the log does not fit the state. A snapshot replaces both.
+            Err(StartError::StateAhead { applied, last, .. }) if is_in_doubt => {
+                tracing::error!(%group, %applied, %last, "the log has lost applied entries: this replica is quarantined until a leader has sent the group's state");
+                let emptied = StoredGroup {
+                    compacted: Default::default(),
+                    terms: Vec::new(),
+                    ..stored.clone()
+                };
+                shard.restore(
+                    &emptied,
+                    load(&emptied, Description::lost(Some(&stored.meta)))?,
+                );
+            }
+            loaded => shard.restore(stored, loaded?),
+        }
         Ok(())
     }
 }

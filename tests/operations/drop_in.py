@@ -66,9 +66,7 @@ def members_come_and_go():
     three.kill()
     refused("already been bootstrapped", three.command(founders, "--data-dir=empty"))
     until("the member is removed", lambda: one.client.call("cluster/member/remove", ID="3"))
-    three.start(founders, "--data-dir=empty")
-    three.says("has been permanently removed")
-    assert three.process.wait(PATIENCE_SECONDS) == 0
+    refused("already been bootstrapped", three.command(founders, "--data-dir=empty"))
     until("it is added again", lambda: one.client.call("cluster/member/add", peerURLs=[three.url]))
     three.start([*founders, four], existing, "--data-dir=empty")
     until("four members vote", lambda: [member.get("isLearner") for member in three.client.members()] == [None] * 4)

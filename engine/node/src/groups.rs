@@ -62,7 +62,7 @@ impl<M: StateMachine> Node<M> {
     /// # Errors
     /// The members are invalid or omit this node, or the log cannot be written. A node that has left the group gets
     /// [`BootstrapError::HasLeft`], and can only [join](Self::join) it. So can a wiped node whose state machine has kept its state
-    /// of the group, which gets [`BootstrapError::HasState`], and a node whose peer knows the group with other initial members, which gets
+    /// of the group, which gets [`BootstrapError::HasState`], and a node whose peer knows the group with other members, which gets
     /// [`BootstrapError::ExistsElsewhere`].
     pub async fn create<A: AsRef<str>>(
         &self,

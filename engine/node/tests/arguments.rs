@@ -322,7 +322,7 @@ async fn start(site: &Site, id: u32, draw: &mut Draw) -> Result<Node<Counts>, St
     let (mut engine_draw, mut log_draw) = (draw.split(), draw.split());
     let mut builder = site.builder(id).cluster(1).configure(move |config| {
         config.tick = Duration::from_millis(5);
-        config.sole_founder_delay = CALL_TIMEOUT;
+        config.sole_voter_delay = CALL_TIMEOUT;
         for _ in 0..engine_draw.0.random_range(0..4) {
             engine_draw.setting(config);
         }

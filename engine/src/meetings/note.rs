@@ -1,7 +1,7 @@
 //! A note to a peer, and its encoding. The [record](super::record) defines the parts.
 //!
 //! ```text
-//! stamps | u8 flag, accepted proof | u8 flag, sighting | u8 flag, groups
+//! stamps | u8 flag, accepted proof | sightings | u8 flag, groups
 //! ```
 #![cfg_attr(
     not(test),
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use bytes::{Bytes, BytesMut};
 
-use super::record::{Sighting, Stamp, Stamps, put_groups, take_groups};
+use super::record::{Sightings, Stamp, Stamps, put_groups, take_groups};
 use crate::raft::membership::{MembershipError, put_option, take_option};
 use crate::traits::MAX_NOTE_BYTES;
 use crate::types::GroupId;
@@ -27,7 +27,7 @@ pub(super) struct Note {
     /// The stamp by which the receiver has proved a rollback, once the sender has stored that.
     pub accepted_proof: Option<Stamp>,
     /// What the sender has last seen of the receiver.
-    pub sighting: Option<Sighting>,
+    pub sightings: Sightings,
     /// The sender's groups, in the first note of a connection.
     pub groups: Option<BTreeSet<GroupId>>,
 }
@@ -37,7 +37,7 @@ impl Note {
         let mut out = BytesMut::new();
         self.stamps.put(&mut out);
         put_option(&mut out, self.accepted_proof, |out, it| it.put(out));
-        put_option(&mut out, self.sighting, |out, it| it.put(out));
+        self.sightings.put(&mut out);
         let groups = self.groups.as_ref().filter(|it| it.len() <= MAX_GROUPS);
         put_option(&mut out, groups, put_groups);
         out.freeze()
@@ -48,7 +48,7 @@ impl Note {
         Ok(Self {
             stamps: Stamps::take(bytes)?,
             accepted_proof: take_option(bytes, Stamp::take)?,
-            sighting: take_option(bytes, Sighting::take)?,
+            sightings: Sightings::take(bytes)?,
             groups: take_option(bytes, take_groups)?,
         })
     }

@@ -1,11 +1,11 @@
 //! The node record, and its encoding. All integers are little endian.
 //!
 //! ```text
-//! record:   u8 version | u32 rollbacks | stamps | for each peer its sighting | its proof (a stamp) | its groups
-//! stamps:   u8 count × stamp
-//! stamp:    u64 start | u64 count
-//! sighting: u64 incarnation | stamp
-//! groups:   u32 count × u32 group
+//! record:    u8 version | u32 rollbacks | stamps | for each peer its sightings | its proof (a stamp) | its groups
+//! stamps:    u8 count × stamp
+//! stamp:     u64 start | u64 count
+//! sightings: u8 count × (u64 incarnation | stamp)
+//! groups:    u32 count × u32 group
 //! ```
 //! The sightings, the proofs and the groups are three maps, each with a `u16` count and a `u32` node id before each value.
 #![cfg_attr(
@@ -13,6 +13,7 @@
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
 )]
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -23,6 +24,8 @@ use crate::types::{GroupId, NodeId};
 const VERSION: u8 = 1;
 /// The starts whose stamps a node keeps. A peer that has been absent for more starts proves nothing.
 pub(super) const MAX_STARTS: usize = 32;
+/// The data directories of one peer whose stamps a node keeps.
+pub(super) const MAX_SIGHTINGS: usize = 8;
 
 /// A point in the life of a data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,12 +47,16 @@ pub(super) struct Sighting {
     pub stamp: Stamp,
 }
 
+/// The sighting of each data directory on which a peer has run. An earlier directory may return after an empty one.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Sightings(Vec<Sighting>);
+
 /// All that a node stores about itself and its peers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Record {
     pub rollbacks: u32,
     pub stamps: Stamps,
-    pub sightings: BTreeMap<NodeId, Sighting>,
+    pub sightings: BTreeMap<NodeId, Sightings>,
     /// The last stamp by which each peer has proved a rollback of this node. The peer repeats it for a while, which proves nothing new.
     pub proofs: BTreeMap<NodeId, Stamp>,
     /// The groups that each peer had at the first meeting.
@@ -105,17 +112,37 @@ impl Stamp {
     }
 }
 
-impl Sighting {
-    pub fn put(self, out: &mut BytesMut) {
-        out.put_u64_le(self.incarnation);
-        self.stamp.put(out);
+impl Sightings {
+    /// Returns the newest stamp that was seen of this incarnation.
+    pub fn of(&self, incarnation: u64) -> Option<Stamp> {
+        let sighting = self.0.iter().find(|it| it.incarnation == incarnation);
+        sighting.map(|it| it.stamp)
+    }
+
+    /// Replaces the sighting of the same incarnation. At the limit, the directory with the shortest life is forgotten.
+    pub fn insert(&mut self, sighting: Sighting) {
+        self.0.retain(|it| it.incarnation != sighting.incarnation);
+        self.0.sort_by_key(|it| Reverse(it.stamp.count));
+        self.0.truncate(MAX_SIGHTINGS - 1);
+        self.0.push(sighting);
+    }
+
+    pub fn put(&self, out: &mut BytesMut) {
+        out.put_u8(u8::try_from(self.0.len()).unwrap_or(u8::MAX));
+        for sighting in &self.0 {
+            out.put_u64_le(sighting.incarnation);
+            sighting.stamp.put(out);
+        }
     }
 
     pub fn take(bytes: &mut &[u8]) -> Result<Self, MembershipError> {
-        Ok(Self {
-            incarnation: bytes.try_get_u64_le()?,
-            stamp: Stamp::take(bytes)?,
-        })
+        let sightings = (0..bytes.try_get_u8()?).map(|_| {
+            Ok(Sighting {
+                incarnation: bytes.try_get_u64_le()?,
+                stamp: Stamp::take(bytes)?,
+            })
+        });
+        sightings.collect::<Result<_, _>>().map(Self)
     }
 }
 
@@ -141,7 +168,7 @@ impl Record {
         Ok(Self {
             rollbacks: bytes.try_get_u32_le()?,
             stamps: Stamps::take(bytes)?,
-            sightings: take_map(bytes, Sighting::take)?,
+            sightings: take_map(bytes, Sightings::take)?,
             proofs: take_map(bytes, Stamp::take)?,
             lists: take_map(bytes, take_groups)?,
         })

@@ -1,6 +1,6 @@
 use std::collections::BTreeSet;
 
-use super::record::MAX_STARTS;
+use super::record::{MAX_SIGHTINGS, MAX_STARTS};
 use super::{Meetings, WRITE_PERIOD};
 use crate::traits::{NoteKind, StoredNode};
 use crate::types::{GroupId, NodeId};
@@ -126,6 +126,38 @@ fn a_proof_outlasts_a_crash_before_its_write() {
     one.restart();
     connect(&one, &two);
     assert_eq!(one.meetings.rollbacks(), 1);
+}
+
+#[test]
+fn a_proof_outlasts_many_starts_on_empty_disks() {
+    let (mut one, mut two) = pair();
+    let copy = one.disk.clone();
+    work(&mut one, &mut two);
+    for incarnation in (10..).take(2 * MAX_SIGHTINGS) {
+        one.incarnation = incarnation;
+        one.restart_on(StoredNode::default());
+        connect(&one, &two);
+        work(&mut one, &mut two);
+    }
+    one.incarnation = 1;
+    one.restart_on(copy);
+    connect(&one, &two);
+    assert_eq!(one.meetings.rollbacks(), 1);
+}
+
+#[test]
+fn the_same_copy_is_a_rollback_each_time() {
+    let (mut one, mut two) = pair();
+    let copy = one.disk.clone();
+    work(&mut one, &mut two);
+    for _ in 0..3 {
+        one.restart_on(copy.clone());
+        connect(&one, &two);
+        assert_eq!(one.meetings.rollbacks(), 1);
+        one.pass();
+        one.tell(&two, NoteKind::Periodic);
+        two.pass();
+    }
 }
 
 #[test]

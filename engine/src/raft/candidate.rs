@@ -87,6 +87,7 @@ impl Group {
             && !self.group_has_other_incarnation() // this node's disk was wiped or replaced since it became a member
             && !self.yields_to_other_history() // the peers' logs have diverged from this one, and theirs take precedence
             && !self.has_stuck_disk()
+            && !self.is_listening()
             && !self.log.has_waiting_conf_change(self.applied_conf_index)
             && self.hard_state.term < Term(u64::MAX)
             && self.inquiry_allows_campaign() // a replica in doubt first learns the terms of all voters

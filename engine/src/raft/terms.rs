@@ -105,6 +105,8 @@ impl Group {
         }
         if let Some(mark) = sender.doubt {
             self.record_peer_doubt(sender, mark, &message);
+        } else {
+            self.record_sure_response(sender, &message);
         }
         // The pre-vote of a quorum recovery uses a term far above the current one, so its responses are handled before `check_term`.
         if self.intercept_in_recovery_pre_vote(from, term, &message) {
@@ -360,10 +362,11 @@ impl Group {
 
     /// Whether this replica's configuration may be out of date, so that a non-member could be a valid leader or candidate.
     ///
-    /// The configuration may be out of date in three cases:
+    /// The configuration may be out of date in four cases:
     ///
     /// - The replica has no log yet (`must_join`).
     /// - Its log may hold a configuration change that is not applied yet.
+    /// - It is a sole voter that [listens](Self::listen_for).
     /// - It has heard from no leader for [`LEADERLESS_TIMEOUTS`] election timeouts.
     ///
     /// Without check-quorum, the result is always true. A deposed leader may then keep sending heartbeats, so this replica would
@@ -371,6 +374,7 @@ impl Group {
     fn may_have_stale_configuration(&self) -> bool {
         self.must_join()
             || self.log.may_hold_conf_change()
+            || self.is_listening()
             || !self.limits.check_quorum
             || self.election.leaderless_ticks >= LEADERLESS_TIMEOUTS * self.limits.election_ticks
     }

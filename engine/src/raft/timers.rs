@@ -37,9 +37,21 @@ pub(super) struct ElectionTimer {
     pub campaigns_first: bool,
     /// Set when this replica steps down without a leadership transfer. `take_unplanned_step_down` reads and clears it.
     pub has_unplanned_step_down: bool,
+    /// The remaining ticks for which a sole voter only [listens](Group::listen_for).
+    pub listening_ticks: u32,
 }
 
 impl Group {
+    /// Keeps a sole voter from campaigning for so many ticks. Its disk may be empty or an earlier copy, and its group may have grown
+    /// since. It has no voter to ask, so the members of such a group must reach it first.
+    pub(crate) fn listen_for(&mut self, ticks: u32) {
+        self.election.listening_ticks = ticks;
+    }
+
+    pub(super) fn is_listening(&self) -> bool {
+        self.election.listening_ticks > 0
+    }
+
     /// Advances all timers by one tick.
     ///
     /// The leader of an idle group *quiesces* it: the replicas suspend their election and heartbeat timers for a number of ticks. The
@@ -51,6 +63,7 @@ impl Group {
         }
         self.election.promise_elapsed =
             (self.election.promise_elapsed + 1).min(self.limits.election_ticks);
+        self.election.listening_ticks = self.election.listening_ticks.saturating_sub(1);
         // The timers of the extensions also run while the replica is quiesced.
         self.tick_history_checks(); // the comparisons of this log with the peers' logs
         self.tick_inquiry(); // the questions of a replica in doubt
@@ -65,6 +78,7 @@ impl Group {
             Role::Leader(_) => self.on_leader_tick(),
             // The group has lost its quorum, and an operator is forcing an election among the remaining members (a recovery).
             _ if self.is_recovery_candidate() => self.tick_recovery(),
+            _ if self.is_listening() => {}
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => {
                 self.election.elapsed = self.election.elapsed.saturating_add(1);
                 if self.election.elapsed >= self.election.timeout {

@@ -29,7 +29,7 @@ impl<P, R> Replica<P, R> {
     /// Makes the caller of a bootstrap wait until no peer is expected to report that the group exists.
     fn add_bootstrap_caller(&mut self, turn: &mut Turn<P, R>, reply: BootstrapReply) {
         let patience = if turn.is_sole_voter(self.raft.membership()) {
-            turn.config.sole_founder_delay
+            turn.config.sole_voter_delay
         } else {
             VOTER_PATIENCE
         };

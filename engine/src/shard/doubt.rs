@@ -49,16 +49,23 @@ impl<P, R> Turn<P, R> {
         membership.configuration().voters == [self.config.node].into()
     }
 
-    /// Returns how long a blank sole voter listens: until the node's former peers have had the time to connect. If a peer has such a
+    /// Returns how long a sole voter listens: until the node's former peers have had the time to connect. If a peer has such a
     /// group, that group gets the whole time to reach the replica.
     fn ticks_to_listen(&self, group: GroupId) -> u32 {
-        let delay = self.config.sole_founder_delay.as_nanos();
-        let whole = delay.div_ceil(self.config.tick.as_nanos());
-        let whole = u32::try_from(whole).unwrap_or(u32::MAX);
-        if self.supervision.meetings.is_listed(group) {
+        let whole = self.sole_voter_ticks();
+        let is_listed = !self.supervision.meetings.peers_with(group).is_empty();
+        if is_listed || self.groups_of_peers.contains(&group) {
             return whole;
         }
         whole.saturating_sub(u32::try_from(self.ticks).unwrap_or(u32::MAX))
+    }
+
+    fn sole_voter_ticks(&self) -> u32 {
+        if self.config.incarnation == 0 {
+            return 0;
+        }
+        let delay = self.config.sole_voter_delay.as_nanos();
+        u32::try_from(delay.div_ceil(self.config.tick.as_nanos())).unwrap_or(u32::MAX)
     }
 
     /// Puts a stored replica into doubt if its log was cut, or if the node has learned of a rollback since the description's write.
@@ -75,23 +82,37 @@ impl<P, R> Turn<P, R> {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Tells a blank replica which of its peers can vouch for a new group, or how long it listens if it is the sole voter.
-    pub(super) fn prepare_founding(&mut self, turn: &Turn<P, R>) {
-        if self.raft.certainty() != Certainty::Founding {
-            return;
-        }
+    /// Tells a sole voter how long it listens, and another blank replica which of its peers can vouch for a new group.
+    pub(super) fn prepare_first_election(&mut self, turn: &Turn<P, R>) {
         if turn.is_sole_voter(self.raft.membership()) {
             self.raft.listen_for(turn.ticks_to_listen(self.group));
-        } else {
+        } else if self.raft.certainty() == Certainty::Founding {
             let peers = self.raft.configuration().all();
             let guarantors = turn.supervision.meetings.guarantors(self.group, peers);
             self.raft.set_guarantors(guarantors);
         }
     }
 
+    /// Lets a blank sole voter ask the peers that have its group. Called at each tick, because they connect one by one.
+    pub(super) fn ask_peers_with_group(&mut self, turn: &Turn<P, R>) {
+        if self.raft.listens_before_founding() {
+            (self.raft).ask(turn.supervision.meetings.peers_with(self.group));
+        }
+    }
+
+    /// Deletes a blank sole voter whose group exists without it. It has no quorum that could tell it to leave.
+    pub(super) fn delete_refused_sole_voter(&mut self, turn: &mut Turn<P, R>) {
+        if self.raft.objector().is_some() && turn.is_sole_voter(self.raft.membership()) {
+            self.schedule_deletion(turn, self.raft.membership().clone());
+        }
+    }
+
     /// Puts the replica into doubt, if the node has learned of a rollback that the replica does not know.
     pub(super) fn follow_rollbacks(&mut self, turn: &mut Turn<P, R>) {
         if std::mem::replace(&mut self.rollbacks, turn.rollbacks) != turn.rollbacks {
+            if turn.is_sole_voter(self.raft.membership()) {
+                self.raft.listen_for(turn.sole_voter_ticks());
+            }
             self.step(turn, Input::RolledBack);
         }
     }

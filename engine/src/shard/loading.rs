@@ -90,7 +90,8 @@ impl<P, R> Shard<P, R> {
         let mut replica = Replica::new(group, raft, newest);
         replica.is_witness = is_witness;
         replica.rollbacks = turn.rollbacks;
-        replica.prepare_founding(turn);
+        replica.prepare_first_election(turn);
+        turn.groups_of_peers.remove(&group);
         // The restart may have interrupted two activities, which the stored metadata records:
         // - A rejoin after a loss of data. `rejoin_target` is the role and address to request.
         // - An *export*, in which the replica stays stopped until its data has been saved to a file.

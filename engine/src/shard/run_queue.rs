@@ -202,6 +202,7 @@ impl<P, R> Shard<P, R> {
                 .push((waiter, Err(ReadError::UnknownGroup(group)))),
             // A peer may be asking about a group that this node has left, or never had.
             Step::Message(envelope) => {
+                self.turn.groups_of_peers.insert(group);
                 self.respond_after_leaving(&envelope);
                 self.respond_without_replica(&envelope);
             }

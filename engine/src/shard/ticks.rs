@@ -229,6 +229,7 @@ impl<P, R> Replica<P, R> {
             return;
         }
         self.raft.set_time(turn.now);
+        self.ask_peers_with_group(turn);
         let is_lazy = self.tick_state.lazy_caught_up_to.is_some();
         if is_lazy {
             self.pass_skipped_ticks(turn.ticks); // includes the current tick

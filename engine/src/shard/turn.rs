@@ -93,6 +93,8 @@ pub(super) struct Turn<P, R> {
     pub rollbacks: u32,
     /// The tick from which the next warning about each awaited node is due.
     pub awaited_warnings: BTreeMap<NodeId, u64>,
+    /// The groups for which a peer has sent a message, although this node has no replica of them.
+    pub groups_of_peers: BTreeSet<GroupId>,
     /// Whether invariants are checked after each step. Simulators set this.
     pub checks_invariants: bool,
     #[cfg(feature = "scenarios")]
@@ -162,6 +164,7 @@ impl<P, R> Turn<P, R> {
             accepted_incarnations: BTreeMap::new(),
             rollbacks: 0,
             awaited_warnings: BTreeMap::new(),
+            groups_of_peers: BTreeSet::new(),
             checks_invariants: false,
             #[cfg(feature = "scenarios")]
             observer: None,

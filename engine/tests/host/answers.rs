@@ -413,7 +413,7 @@ fn still_writes_to(nodes: &mut [Driven; 2]) {
 fn a_request_to_join_does_not_outlive_the_next_life() {
     let mut config = Config::new(id(1));
     config.incarnation = 1;
-    config.sole_founder_delay = std::time::Duration::ZERO;
+    config.sole_voter_delay = std::time::Duration::ZERO;
     let mut node = Driven::new(config);
     let start = ShardInput::Bootstrap(GROUP, voters([1]), Box::new(drop));
     node.inbox.push(start);

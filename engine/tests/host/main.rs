@@ -38,7 +38,7 @@ use std::io;
 
 use bytes::Bytes;
 use multiraft_engine::block::{Block, EntryKind};
-use multiraft_engine::description::Description;
+use multiraft_engine::description::{Certainty, Description};
 use multiraft_engine::error::{
     BootstrapError, ChangeMembershipError, ProposeError, ReadError, StartError,
 };
@@ -545,6 +545,22 @@ fn start_error(world: &World) -> StartError {
 /// What the log says of a group of this node alone.
 fn description() -> Bytes {
     Description::member(voters([1]), id(1)).encode()
+}
+
+#[tokio::test]
+async fn a_replica_whose_cut_took_applied_entries_is_quarantined_and_keeps_its_state() {
+    let world = World::new();
+    let in_doubt = Description {
+        certainty: Certainty::InDoubt,
+        ..Description::member(voters([1, 2, 3]), id(1))
+    };
+    leave_behind(&world, in_doubt.encode());
+    world.machine.applied.lock().insert(GROUP, Index(5));
+    let host = world.start().unwrap();
+    let status = host.status(&[GROUP]).await.remove(0);
+    let withdrawal = status.failure.and_then(|it| it.withdrawal());
+    assert_eq!((status.last, withdrawal.is_some()), (Index::ZERO, true));
+    assert_eq!(world.machine.applied.lock()[&GROUP], Index(5));
 }
 
 #[test]

@@ -283,7 +283,7 @@ async fn restore_plan(
 
 /// Returns this member's identity and the membership of a new cluster.
 ///
-/// Fails if a peer is in another cluster, which waits for this member to join.
+/// Fails if a peer's membership shows that this member has run before, or must join instead.
 async fn initial_identity_and_members(
     setup: &Setup,
     cluster: &InitialCluster,
@@ -323,7 +323,14 @@ async fn initial_identity_and_members(
                 }
                 tracing::warn!(peer = %url, "the peer is of another cluster: its --initial-cluster or --initial-cluster-token differs");
             }
-            // The peer is in this cluster, or is not running yet.
+            // The peer is in this cluster, but this member has run before or was removed.
+            Ok((_, membership))
+                if membership.incarnations.contains_key(&own_id)
+                    || !membership.members.contains_key(&own_id) =>
+            {
+                return Err(already_bootstrapped(setup));
+            }
+            // The peer expects this member, or it is not running yet.
             Ok(_) | Err(_) => {}
         }
     }
@@ -429,8 +436,8 @@ async fn find_own_id(cluster: &InitialCluster, membership: &Membership) -> Optio
 
 /// Returns the failure for a member that has run before, but whose data directory is empty.
 ///
-/// The group does not count such a member, and `multiraft etcd` never rejoins by itself.
-pub(super) fn already_bootstrapped(setup: &Setup) -> Failure {
+/// Such a member has lost its log and its votes, and could help to elect a leader that lacks committed writes.
+fn already_bootstrapped(setup: &Setup) -> Failure {
     refused(format!(
         "the member at {} has already been bootstrapped, but {} does not have its data: run `etcdctl member remove` if it is still \
         listed, then `etcdctl member add`, and start it with --initial-cluster-state existing; a restore needs all members stopped first",

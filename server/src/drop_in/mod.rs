@@ -180,10 +180,6 @@ async fn run_member(
     let start_failure: Option<Failure> = tokio::select! {
         biased;
         () = node.removed() => None,
-        () = node.uncounted_without_data() => {
-            with_data_dir_context(setup, setup.data_dir.remove_database_placeholder())?;
-            return Err(cluster::already_bootstrapped(setup));
-        }
         // A peer has used `--force-new-cluster`, and the new cluster does not include this member.
         peer = node.left_out() => {
             let peer = peer.map(tracing::field::display);

@@ -148,7 +148,15 @@ impl Group {
         if commit >= index && self.log.term(commit) == Some(term) && !self.is_stopped() {
             // The replica may have forgotten a promise to grant no vote, on which the leader's lease still rests.
             self.election.promise_elapsed = 0;
+            let waiting_leader = (self.leader).filter(|&leader| {
+                leader != self.node
+                    && term == self.term()
+                    && self.certainty() == Certainty::Newcomer
+            });
             self.end_doubt();
+            if let Some(leader) = waiting_leader {
+                self.acknowledge_up_to(leader, index); // The leader may then rely on this voter alone.
+            }
             if !self.log.needs_or_restores_snapshot() {
                 self.continue_join(); // a learner or a new witness may now get its vote
             }

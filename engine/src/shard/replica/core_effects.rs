@@ -153,6 +153,7 @@ impl<P, R> Replica<P, R> {
         // An export is also needed if the replica is too far behind to check that its log has not diverged from the group's.
         self.maybe_export_unverified_replica(turn);
         self.respond_to_join_callers(turn, effects.join_refused.take());
+        self.delete_refused_sole_voter(turn);
         self.respond_to_bootstrap_callers(turn);
         if let Some(index) = effects.unreadable.take() {
             self.on_unreadable(turn, index);

@@ -12,9 +12,8 @@ use std::time::Duration;
 
 use multiraft_engine::description::Description;
 use multiraft_engine::raft::membership::{MemberRole, Membership};
-use multiraft_engine::state_machine::{GroupError, Withdrawal};
 use multiraft_engine::traits::PeerAddress;
-use multiraft_engine::types::{Index, NodeId};
+use multiraft_engine::types::NodeId;
 use multiraft_logdb::LogDb;
 use multiraft_server_client::groups::Invitation;
 use multiraft_transport::credentials::Credentials;
@@ -192,21 +191,6 @@ impl Node {
             }
             previously_connected = connected;
             tokio::time::sleep(CONNECTIONS_PERIOD).await;
-        }
-    }
-
-    /// Waits until a peer reports that this member has run with another data directory, while its replica has no entries.
-    pub async fn uncounted_without_data(&self) {
-        let out_of_service = self.parts.gate.alarm(EtcdMember::GROUP);
-        loop {
-            out_of_service.notified().await;
-            let status = self.parts.host.status(&[EtcdMember::GROUP]).await.pop();
-            let is_uncounted = |it: GroupError| it.withdrawal() == Some(Withdrawal::Uncounted);
-            if status
-                .is_some_and(|it| it.last == Index::ZERO && it.failure.is_some_and(is_uncounted))
-            {
-                return;
-            }
         }
     }
 

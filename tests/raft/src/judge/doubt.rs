@@ -59,7 +59,8 @@ impl Judge {
     /// No entry that a leader has written so far can end the node's doubt.
     pub(super) fn require_new_barrier(&mut self, node: Node) {
         for leadership in self.leaderships.iter_mut() {
-            leadership.barriers[node] = leadership.last.next();
+            let earlier = std::mem::replace(&mut leadership.barriers[node], leadership.last.next());
+            (leadership.earlier_barriers).push((node, earlier, leadership.acknowledged[node]));
         }
     }
 
@@ -201,7 +202,12 @@ impl Judge {
             } else {
                 leadership.acknowledged_while_sure[*node] >= index
             };
-            has_sure_copy || is_committed(leadership.barriers[*node].max(leadership.first()))
+            // An acknowledgement belongs to the doubt in which it was sent. A later loss undoes it no more than a sure one.
+            let earlier = (leadership.earlier_barriers.iter())
+                .filter(|(sender, _, acknowledged)| sender == node && *acknowledged >= index)
+                .map(|&(_, barrier, _)| barrier);
+            let mut barriers = earlier.chain([leadership.barriers[*node]]);
+            has_sure_copy || barriers.any(|it| is_committed(it.max(leadership.first())))
         };
         let is_established = |node: &Node| {
             let has_established_copy = if *node == leadership.node {

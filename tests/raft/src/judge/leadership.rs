@@ -28,6 +28,8 @@ pub(super) struct Leadership {
     pub acknowledged_while_established: ByNode<Index>,
     /// The first entry that it can write after each node has last forgotten something, or has begun without a log.
     pub barriers: ByNode<Index>,
+    /// Each replaced barrier, with its node and the last entry that the node had acknowledged under it.
+    pub earlier_barriers: Vec<(Node, Index, Index)>,
     /// The last entry that each peer had acknowledged when it lost its log.
     pub forgotten: ByNode<Index>,
     /// The step in which each peer composed the newest message of this term that has arrived.

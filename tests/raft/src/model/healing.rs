@@ -7,7 +7,7 @@ use multiraft_engine::raft::membership::MemberRole;
 use multiraft_engine::types::Index;
 
 use super::{Act, Changes, Fate, Flag, Replica, Step, World};
-use crate::judge::{Node, Nodes, Rule, Situation, Verdict};
+use crate::judge::{Node, Nodes, Rule, Situation, Verdict, id_of};
 
 /// Election timeouts in which a healthy group must serve. Elections are drawn, and a stand-in waits for five timeouts.
 const DEADLINE_TIMEOUTS: u32 = 100;
@@ -137,7 +137,13 @@ impl World {
                 .has_all_voters_without(absent | self.judge.newcomers())
     }
 
-    /// An operator starts the members that have no replica, exports the replicas that are set aside, and restarts a leader that
+    /// Whether a replica reports that its group waits for this node, which an uncommitted change may add.
+    fn is_awaited(&self, node: Node) -> bool {
+        let replicas = self.setup.all().iter().map(|it| &self.replicas[it]);
+        (replicas.filter_map(|it| it.core())).any(|it| it.awaited_voters().contains(&id_of(node)))
+    }
+
+    /// An operator starts the members and awaited nodes that have no replica, exports the replicas that are set aside, and restarts a leader that
     /// leads on after its removal.
     fn operate(&mut self) -> Verdict {
         let members = self.judge.configuration();
@@ -150,7 +156,9 @@ impl World {
             self.take(Step::At(node, Act::Export))?;
             let replica = &self.replicas[node];
             let core = replica.core();
-            if members.all().contains(node) && core.is_none_or(Group::is_joining) {
+            let is_wanted =
+                members.all().contains(node) || (core.is_none() && self.is_awaited(node));
+            if is_wanted && core.is_none_or(Group::is_joining) {
                 let role = if members.learners.contains(node) {
                     MemberRole::Learner
                 } else {

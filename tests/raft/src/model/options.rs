@@ -211,7 +211,7 @@ impl Setup {
             incarnation: replica.incarnation(self),
             shards: 1 + u32::from(self.has(Flag::TwoShards)),
             limits: self.limits(replica),
-            sole_founder_delay: std::time::Duration::ZERO, // No sole founder is wiped.
+            sole_voter_delay: std::time::Duration::ZERO, // No sole voter is wiped or goes back.
             ..DEFAULTS.clone()
         };
         let election_ticks = self.election_ticks();

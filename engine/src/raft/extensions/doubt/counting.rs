@@ -46,6 +46,7 @@ impl Group {
     /// - One of them has data, because a witness gets each entry after such a voter.
     ///
     /// A voter counts as a newcomer until it has acknowledged its own addition, because its node may replace the replica until then.
+    /// It must also have stored the end of its doubt, because a restart would otherwise leave the new voters without a sure one.
     pub(in crate::raft) fn can_admit_newcomers_of(&self, next: &Configuration) -> bool {
         #[cfg(feature = "scenarios")]
         if self.has_blank_voters {
@@ -54,6 +55,7 @@ impl Group {
         let is_established = |id| {
             let mut peers = self.progress();
             !self.is_newcomer(id)
+                && !self.may_restart_as_newcomer(id)
                 && (id == self.node
                     || peers.any(|(at, peer)| at == id && peer.holds_own_addition()))
         };

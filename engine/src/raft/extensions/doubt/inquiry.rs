@@ -17,10 +17,10 @@
 //! | It has no replica, or a blank one. | Always |
 //! | The group has begun with the same initial members. | If the voter is a [guarantor](Group::set_guarantors) |
 //! | None within an election timeout | If the voter is a guarantor |
-//! | It knows the group with other initial members, or has left it. | Never, and the replica does not campaign. |
+//! | It knows the group with other initial members or without this node, or has left it. | Never, and the replica does not campaign. |
 //!
-//! A sole voter has nobody to ask. It [listens](Group::listen_for) instead, so that the members of a group that has grown from it
-//! can reach it first.
+//! A sole voter has no voter to ask. It [listens](Group::listen_for) instead, so that the members of a group that has grown from it
+//! can reach it first. Meanwhile it asks the peers that have the group, because that group may have removed it.
 //!
 //! A blank replica that the existing group lists as a member does not follow that group, because its initial membership is wrong.
 //! Its node replaces it with a joining replica.
@@ -44,8 +44,6 @@ pub(super) struct Inquiry {
     guarantors: BTreeSet<NodeId>,
     /// Ticks since the doubt began, or since the replica's start.
     ticks: u32,
-    /// The value of `ticks` until which a blank replica only listens.
-    listens_until: u32,
 }
 
 impl Doubt {
@@ -60,10 +58,6 @@ impl Doubt {
                 )
             })
     }
-
-    fn is_listening(&self) -> bool {
-        self.inquiry.ticks < self.inquiry.listens_until
-    }
 }
 
 impl Group {
@@ -75,20 +69,13 @@ impl Group {
         }
     }
 
-    /// Keeps a blank replica from founding its group for so many ticks.
-    pub(crate) fn listen_for(&mut self, ticks: u32) {
-        if let Some(doubt) = &mut self.doubt {
-            doubt.inquiry.listens_until = ticks;
-        }
-    }
-
     /// Whether a peer may soon tell a blank replica that its group exists. A guarantor that is not connected is not expected to.
     pub(crate) fn awaits_objection(&self, is_connected: impl Fn(NodeId) -> bool) -> bool {
         self.doubt.as_ref().is_some_and(|doubt| {
             let may_respond =
                 |id: &NodeId| is_connected(*id) || !doubt.inquiry.guarantors.contains(id);
             doubt.is_founding()
-                && (doubt.is_listening() || self.silent_voters().iter().any(may_respond))
+                && (self.is_listening() || self.silent_voters().iter().any(may_respond))
         })
     }
 
@@ -130,12 +117,22 @@ impl Group {
 
     /// Asks each voter that has not responded.
     pub(in crate::raft) fn ask_voters(&mut self) {
+        self.ask(self.silent_voters());
+    }
+
+    /// Whether the replica is a blank sole voter that still waits for a sign of its group.
+    pub(crate) fn listens_before_founding(&self) -> bool {
+        self.is_listening() && self.doubt.as_ref().is_some_and(|doubt| doubt.is_founding())
+    }
+
+    /// Asks these peers for their term and their knowledge of the group, if the replica is in doubt.
+    pub(crate) fn ask(&mut self, peers: BTreeSet<NodeId>) {
         let Some(doubt) = &self.doubt else {
             return;
         };
         let (nonce, founders) = (doubt.nonce, self.membership.founders_digest());
-        for voter in self.silent_voters() {
-            self.send(voter, Message::DoubtRequest { nonce, founders });
+        for peer in peers {
+            self.send(peer, Message::DoubtRequest { nonce, founders });
         }
     }
 
@@ -170,7 +167,9 @@ impl Group {
         let own_founders = self.membership.founders_digest();
         let has_other_founders = own_founders.is_some() && own_founders != founders;
         let has_begun = (self.term(), self.log.last()) != (Term::ZERO, Index::ZERO);
-        let presence = if hides_term {
+        let has_removed_asker =
+            has_begun && !self.must_join() && !self.configuration.contains(from);
+        let presence = if hides_term || has_removed_asker {
             Presence::OtherFounding
         } else if has_other_founders && has_begun && self.configuration.contains(from) {
             Presence::OtherFoundingWithAsker
@@ -193,8 +192,12 @@ impl Group {
         nonce: u64,
         presence: Presence,
     ) {
+        // A peer that is no voter objects only for a group that has begun. Two blank replicas would otherwise refuse each other.
+        let is_objection = presence == Presence::OtherFounding
+            && term > Term::ZERO
+            && self.listens_before_founding();
         let is_awaited = self.doubt.as_ref().is_some_and(|it| it.nonce == nonce)
-            && self.silent_voters().contains(&from);
+            && (is_objection || self.silent_voters().contains(&from));
         if !is_awaited || self.is_recovery_candidate() {
             return;
         }
@@ -204,7 +207,7 @@ impl Group {
         if let Some(doubt) = &mut self.doubt {
             doubt.inquiry.responses.insert(from, presence);
             if doubt.is_founding() && presence == Presence::OtherFounding {
-                tracing::warn!(group = %self.id, node = %from, "this node does not found the group, because that node knows it with other initial members or has left it: join the group instead");
+                tracing::warn!(group = %self.id, node = %from, "this node does not found the group, because that node knows it with other members or has left it: join the group instead");
             }
         }
         self.end_doubt_of_new_group();
@@ -224,8 +227,9 @@ impl Group {
             None => inquiry.guarantors.contains(id) && has_waited,
             Some(Presence::OtherFounding | Presence::OtherFoundingWithAsker) => false,
         };
-        // A term shows a listening replica that the group exists.
-        if doubt.is_listening() || (inquiry.listens_until > 0 && self.term() > Term::ZERO) {
+        // A term shows a sole voter that the group exists.
+        let is_sole_voter = self.configuration.voters == [self.node].into();
+        if self.is_listening() || (is_sole_voter && self.term() > Term::ZERO) {
             return;
         }
         // Only the initial voters can clear a replica. One that has applied a change of the members waits for its barrier.
@@ -237,11 +241,8 @@ impl Group {
 
     /// Whether the responses so far allow a campaign. That always holds for a sure replica.
     pub(in crate::raft) fn inquiry_allows_campaign(&self) -> bool {
-        (self.doubt.as_ref()).is_none_or(|doubt| {
-            !doubt.is_listening()
-                && !doubt.knows_other_founding()
-                && self.silent_voters().is_empty()
-        })
+        (self.doubt.as_ref())
+            .is_none_or(|doubt| !doubt.knows_other_founding() && self.silent_voters().is_empty())
     }
 
     /// Whether an operator may end this replica's doubt, because the group has no leader while the `absent` nodes stay away.

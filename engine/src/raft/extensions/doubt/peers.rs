@@ -16,9 +16,57 @@ use crate::types::{Index, NodeId};
 pub(in crate::raft) struct PeerDoubt {
     mark: DoubtMark,
     barrier: Index,
+    /// Whether the peer has stored the end of this doubt.
+    has_stored_end: bool,
+}
+
+impl PeerDoubt {
+    fn new(mark: DoubtMark, barrier: Index) -> Self {
+        Self {
+            mark,
+            barrier,
+            has_stored_end: false,
+        }
+    }
 }
 
 impl Group {
+    /// Lets a leader learn from an unmarked response that a newcomer has stored the end of its doubt.
+    ///
+    /// Only an acknowledgement shows that, because it waits for the peer's disk. The leader asks for one if a heartbeat response comes first.
+    pub(in crate::raft) fn record_sure_response(&mut self, sender: Sender, response: &Message) {
+        let is_current = sender.term == self.term();
+        let Role::Leader(leader) = &mut self.role else {
+            return;
+        };
+        let doubt = leader.doubts.get_mut(&sender.node);
+        let Some(doubt) =
+            doubt.filter(|it| is_current && it.mark.is_newcomer && !it.has_stored_end)
+        else {
+            return;
+        };
+        match response {
+            Message::AppendEntriesResponse(AppendResponse::Accepted { last }) => {
+                doubt.has_stored_end = *last >= doubt.barrier;
+                self.maybe_leave_joint();
+            }
+            Message::HeartbeatResponse { .. } => {
+                if let Some(peer) = leader.peers.get_mut(&sender.node) {
+                    peer.schedule(Wanted::Append);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether this leader must expect the member to be a newcomer after a restart.
+    pub(in crate::raft) fn may_restart_as_newcomer(&self, id: NodeId) -> bool {
+        let Role::Leader(leader) = &self.role else {
+            return false;
+        };
+        (leader.doubts.get(&id)).is_some_and(|it| it.mark.is_newcomer && !it.has_stored_end)
+    }
+
     /// Records the doubt with which a peer has marked a response. The response's own handler runs afterwards.
     pub(in crate::raft) fn record_peer_doubt(
         &mut self,
@@ -53,7 +101,7 @@ impl Group {
             return;
         };
         for (&id, &mark) in doubts {
-            leader.doubts.insert(id, PeerDoubt { mark, barrier });
+            leader.doubts.insert(id, PeerDoubt::new(mark, barrier));
         }
     }
 
@@ -90,7 +138,7 @@ impl Group {
             if let Some(peer) = leader.peers.get_mut(&to) {
                 peer.forget_match(last);
             }
-            leader.doubts.insert(to, PeerDoubt { mark, barrier });
+            leader.doubts.insert(to, PeerDoubt::new(mark, barrier));
             // A leader that leaves the group appends nothing more. The peer then gets its barrier from the next one.
             if !leader.is_leaving {
                 self.log.stage(term, EntryKind::Noop, Bytes::new());

@@ -21,8 +21,8 @@ use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::outage::Outage;
 
-/// How long an export or a new watch waits for an election.
-const ELECTION_WAIT: Duration = Duration::from_secs(3);
+/// How long an export or a new watch waits for an election. It exceeds the engine's `sole_voter_delay`.
+const ELECTION_WAIT: Duration = Duration::from_secs(4);
 
 /// The log index up to which an export (a copy of a group) must contain all writes.
 pub(crate) struct ExportBarrier {
