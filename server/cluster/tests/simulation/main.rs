@@ -155,8 +155,9 @@ fn the_old_directory_goes_on_when_the_only_copy_of_a_recovered_one_is_wiped() {
     let (mut world, founder) = recovered_in_isolation();
     world.wipe(founder);
     world.cuts.clear();
-    world.settle();
+    world.recover_from_faults();
     assert_eq!(world.judge.newest.cluster().unwrap().generation, 0);
+    world.settle();
 }
 
 #[test]
@@ -175,7 +176,7 @@ fn a_founder_that_crashes_while_it_fills_the_log_fills_it_again() {
 /// A cluster in which one node was cut off, and has just recovered the directory alone.
 fn recovered_in_isolation() -> (World, NodeId) {
     let (mut world, founder) = (World::new(0), NodeId::new(4).unwrap());
-    world.create(NodeId::new(1).unwrap(), operator::NAMES[0]);
+    world.create_with_voters(NodeId::new(1).unwrap(), &operator::NAMES[..1], 3);
     world.pass(10 * SECOND);
     for &other in world.machines.keys().filter(|id| **id != founder) {
         world.cuts.extend([(founder, other), (other, founder)]);
@@ -204,7 +205,7 @@ fn a_restoration_needs_neither_the_planner_nor_more_than_a_quorum() {
 #[test]
 fn a_halted_leader_finds_the_only_voter_that_works() {
     let (mut world, at) = (World::new(0), NodeId::new(1).unwrap());
-    world.create(at, operator::NAMES[0]);
+    world.create_with_voters(at, &operator::NAMES[..1], 3);
     world.come_to_rest();
     let record = world.judge.newest.directory().unwrap().clone();
     let leader = world.leader_of(&record);
@@ -218,7 +219,7 @@ fn a_halted_leader_finds_the_only_voter_that_works() {
 #[test]
 fn a_dropped_replica_is_refilled() {
     let mut world = World::new(0);
-    world.create(NodeId::new(1).unwrap(), operator::NAMES[0]);
+    world.create_with_voters(NodeId::new(1).unwrap(), &operator::NAMES[..1], 3);
     world.come_to_rest();
     world.outlive_dropped_replica();
     assert!(world.counts.contains_key("dropped replica refilled"));
@@ -227,7 +228,7 @@ fn a_dropped_replica_is_refilled() {
 #[test]
 fn a_stale_replica_gives_way_to_a_move_to_its_node() {
     let mut world = World::new(0);
-    world.create(NodeId::new(1).unwrap(), operator::NAMES[0]);
+    world.create_with_voters(NodeId::new(1).unwrap(), &operator::NAMES[..1], 3);
     world.come_to_rest();
     world.outlive_replaced_peers();
     assert!(world.counts.contains_key("export"));

@@ -45,9 +45,14 @@ impl World {
     }
 
     pub fn create_all(&mut self, at: NodeId, names: &[&str]) {
+        let voters = *[1, 3, 3, 3, 3, 3, 5].choose(&mut self.rng).unwrap();
+        self.create_with_voters(at, names, voters);
+    }
+
+    pub fn create_with_voters(&mut self, at: NodeId, names: &[&str], voters: u32) {
         let request = CreateGroupsRequest {
             names: names.iter().map(|name| (*name).to_owned()).collect(),
-            voters: *[1, 3, 3, 3, 3, 3, 5].choose(&mut self.rng).unwrap(),
+            voters,
             labels: [(OWNER.to_owned(), self.serial().to_string())].into(),
             ..CreateGroupsRequest::default()
         };

@@ -28,12 +28,17 @@ pub fn voters(record: &GroupRecord) -> impl Iterator<Item = NodeId> {
 }
 
 impl World {
-    pub fn settle(&mut self) {
+    pub fn recover_from_faults(&mut self) {
         self.trace(format_args!("the faults have ended"));
         self.pass(10 * SECOND);
         self.forget_wiped_generation();
         self.come_to_rest();
         self.check_service(None);
+    }
+
+    /// Recovers, and then outlives a random lasting fault, which may need another recovery of the directory.
+    pub fn settle(&mut self) {
+        self.recover_from_faults();
         match self.rng.random_range(0..10) {
             0 | 1 => self.outlive_hung_node(),
             2 | 3 => self.outlive_wiped_seat(),
