@@ -33,8 +33,8 @@ pub(crate) enum LogCommand {
     #[command(
         after_long_help = "Without --quarantine, the subcommand changes nothing. It lists the damage and the affected groups.\n\n\
         With --quarantine, it copies the damaged segments to a directory beside the log and deletes \
-        nothing. The node stops taking part in the quarantined groups. After its next start, it asks their \
-        other members to remove it. It then rejoins each group, as a learner until it has caught up. The \
+        nothing. The node stops taking part in the quarantined groups. After its next start, it gets each \
+        group's state from the leader, and counts again when it has caught up. The \
         other members must form a quorum without it, so first check them with `multiraft group status`.\n\n\
         Examples:\n  \
         multiraft log repair data/node-3\n  \
