@@ -10,6 +10,7 @@ use super::leadership::Leadership;
 use super::{Demand, End, Judge, Node, Nodes, Rule, Situation, Verdict, View, id_of, node_of};
 
 /// A replica's vote in one term.
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(super) struct Vote {
     pub voter: Node,
     candidate: Node,
