@@ -137,8 +137,8 @@ fn a_former_sole_founder_is_refused_by_a_peer_that_has_named_the_group() {
     let left = call(&mut trio, 2, |it| ShardInput::Leave(GROUP, it));
     await_result(&mut trio, &left).unwrap();
     trio.wipe();
-    let note = peer.meetings.note_for(id(3), NoteKind::First);
-    founder.meetings.on_note(id(1), 11, &note);
+    let greeting = peer.meetings.note_for(id(3), NoteKind::First);
+    founder.meetings.on_note(id(1), 11, &greeting);
     trio.nodes[2].shard.supervise(founder);
     let refusal = bootstrap(&mut trio, 2, voters([3]));
     assert!(
