@@ -157,7 +157,7 @@ pub enum BootstrapError {
     /// That node knows the group with other members, or has left it. This node's blank replica never founds the group, and
     /// leaves when a quorum has told it that it is no member.
     #[error(
-        "node {1} knows group {0} with other initial members, or has left it: join the group instead, or use another group id"
+        "node {1} knows group {0} with other members, or has left it: join the group instead, or use another group id"
     )]
     ExistsElsewhere(GroupId, NodeId),
     /// This node has left the group. Bootstrapping it again would discard the votes and acknowledgements that this node gave.

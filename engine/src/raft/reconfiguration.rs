@@ -11,7 +11,7 @@
 //!
 //! - A **quorum recovery** shrinks a group that has lost its quorum to the members that an operator has named, its **survivors**. The
 //!   field `leader.survivors` is set only during a recovery.
-//! - A new replica is [in doubt](super::extensions::doubt#newcomers) at first. A leader refuses a change after which such replicas
+//! - A new replica is a [newcomer](super::extensions::doubt#newcomers) until its barrier. A leader refuses a change after which newcomers
 //!   could never count.
 
 use std::sync::Arc;
